@@ -1,5 +1,5 @@
-//! What speaks against a snapshot that nothing is wrong with as an object: what is said before
-//! somebody relies on it.
+//! Detects reasons to doubt a snapshot whose data is intact, so that the user is warned before
+//! relying on it.
 
 use std::fmt;
 
@@ -8,24 +8,25 @@ use etcdr_repository::{Candidate, Listing, Repository, newest};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, SnapshotId};
 
-/// A reason to look twice. None of them keeps a restore from going on: it may be the last chance.
+/// A reason to doubt a snapshot. An anomaly never blocks a restore, because the snapshot may be the
+/// only one left.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Anomaly {
-    /// A reason that the manifest names itself.
+    /// The manifest marks the snapshot as suspect for the given reason.
     Suspect(String),
-    /// An earlier snapshot of the same etcd cluster holds a higher revision.
+    /// An earlier snapshot of the same etcd cluster has a higher revision.
     WentBack {
-        /// This one.
+        /// The snapshot being checked.
         id: SnapshotId,
-        /// The earlier one.
+        /// The earlier snapshot with the higher revision.
         earlier: SnapshotId,
     },
-    /// An earlier snapshot of another etcd cluster holds a higher revision: a restored cluster goes
-    /// on above it, and this one has begun with nothing.
+    /// An earlier snapshot of a different etcd cluster has a higher revision. A restored cluster
+    /// would have continued above that revision, so this cluster started empty.
     BeganAnew {
-        /// The other etcd cluster.
+        /// The ID of the previous etcd cluster.
         cluster_id: ClusterId,
-        /// Its newest snapshot.
+        /// The newest snapshot of the previous etcd cluster.
         earlier: SnapshotId,
     },
 }
@@ -64,33 +65,49 @@ impl fmt::Display for Anomaly {
     }
 }
 
-/// The doubts about a snapshot. Reads the manifests of earlier ones only where their ids show a
-/// higher revision. What cannot be read says nothing.
+/// Returns the anomalies of a snapshot.
+///
+/// An earlier manifest is read only if its ID shows a higher revision. Unreadable manifests are
+/// ignored.
 pub(crate) async fn of(
     repository: &Repository,
     listing: &Listing,
     manifest: &Manifest,
     now: DateTime<Utc>,
 ) -> Vec<Anomaly> {
-    let mut found: Vec<_> = manifest.suspect.iter().cloned().map(Anomaly::Suspect).collect();
-    let candidate = |manifest: &Manifest| {
+    let mut anomalies: Vec<_> = manifest.suspect.iter().cloned().map(Anomaly::Suspect).collect();
+    let to_candidate = |manifest: &Manifest| {
         Candidate::of(manifest, listing.stored_at.get(&manifest.id).copied(), now)
     };
-    let earlier = listing.ids.iter().filter(|id| id.time() < manifest.id.time());
-    // The listing has the latest first.
-    let above = earlier.take(newest::WINDOW).filter(|id| id.revision() > manifest.revision);
-    let above: Vec<_> = above.copied().collect();
-    if !above.is_empty() {
-        let (loaded, _) = repository.manifests(&manifest.cluster, &above).await;
-        let mut all: Vec<_> = loaded.iter().map(|one| candidate(&one.manifest)).collect();
-        newest::sort(&mut all);
-        let went_back = newest::went_back(&all, &candidate(manifest));
-        found.extend(went_back.map(|one| Anomaly::WentBack { id: manifest.id, earlier: one.id }));
-        let other = |one: &&Candidate| one.cluster_id != manifest.cluster_id && !one.imported;
-        let other = all.iter().find(other).filter(|_| manifest.kind == ImageKind::Full);
-        found.extend(other.and_then(|one| {
-            Some(Anomaly::BeganAnew { cluster_id: one.cluster_id?, earlier: one.id })
-        }));
+
+    // The listing is sorted newest first.
+    let higher_ids: Vec<_> = listing
+        .ids
+        .iter()
+        .filter(|id| id.time() < manifest.id.time())
+        .take(newest::WINDOW)
+        .filter(|id| id.revision() > manifest.revision)
+        .copied()
+        .collect();
+    if higher_ids.is_empty() {
+        return anomalies;
     }
-    found
+
+    let (loaded, _) = repository.manifests(&manifest.cluster, &higher_ids).await;
+    let mut candidates: Vec<_> =
+        loaded.iter().map(|loaded| to_candidate(&loaded.manifest)).collect();
+    newest::sort(&mut candidates);
+    if let Some(earlier) = newest::went_back(&candidates, &to_candidate(manifest)) {
+        anomalies.push(Anomaly::WentBack { id: manifest.id, earlier: earlier.id });
+    }
+
+    let is_other_cluster =
+        |candidate: &&Candidate| candidate.cluster_id != manifest.cluster_id && !candidate.imported;
+    if let Some(earlier) = candidates.iter().find(is_other_cluster)
+        && manifest.kind == ImageKind::Full
+        && let Some(cluster_id) = earlier.cluster_id
+    {
+        anomalies.push(Anomaly::BeganAnew { cluster_id, earlier: earlier.id });
+    }
+    anomalies
 }

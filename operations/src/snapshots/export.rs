@@ -1,5 +1,5 @@
-//! Writes a snapshot as the plain file that `etcdctl snapshot save` writes: one of a repository, or
-//! ([`live`]) one that a cluster gives now.
+//! Writes a plain snapshot file in the format of `etcdctl snapshot save`, either from a backup or,
+//! with [`live`], from a running cluster.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -20,20 +20,21 @@ pub use live::{LiveRequest, SavedLive, live};
 
 mod live;
 
-/// Where the file goes.
+/// The file or stream that an export writes to.
 pub struct Destination(Sink);
 
 enum Sink {
     NewFile(PathBuf),
-    InPlaceOf(PathBuf),
+    ReplacedFile(PathBuf),
     Stream(Box<dyn Write + Send>),
 }
 
 impl Destination {
-    /// A file that must not exist, mode 0600: it is there whole or not at all.
+    /// Creates a destination for a new file with mode 0600. The file appears only once it is
+    /// complete.
     ///
     /// # Errors
-    /// [`Error::Exists`].
+    /// Returns [`Error::Exists`] if `path` already exists.
     pub fn file(path: PathBuf) -> Result<Self, Error> {
         if path.symlink_metadata().is_ok() {
             Err(Error::Exists { path })
@@ -42,36 +43,40 @@ impl Destination {
         }
     }
 
-    /// The same, in the place of an earlier file, which stays until the new one is whole.
+    /// Creates a destination that replaces the file at `path`. The old file remains until the new
+    /// one is complete.
     #[must_use]
     pub const fn in_place_of(path: PathBuf) -> Self {
-        Self(Sink::InPlaceOf(path))
+        Self(Sink::ReplacedFile(path))
     }
 
-    /// Whatever takes bytes. Its reader must not use them before the export has ended well.
+    /// Creates a destination that writes to `out`. The output must not be used until the export has
+    /// succeeded.
     #[must_use]
     pub fn stream(out: Box<dyn Write + Send>) -> Self {
         Self(Sink::Stream(out))
     }
 }
 
-/// A file that was written.
+/// The result of a successful export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exported {
-    /// The snapshot.
+    /// The ID of the exported snapshot.
     pub id: SnapshotId,
-    /// Bytes that were written.
+    /// The number of bytes written.
     pub size: u64,
-    /// Their digest: what the manifest says, and what they were compared with.
+    /// The SHA-256 of the written bytes. For a stored snapshot, it was verified against the
+    /// manifest.
     pub sha256: Sha256Digest,
 }
 
-/// Writes a snapshot, decrypted and unpacked, and checked against every recorded digest. `stop`
-/// ends it between two chunks.
+/// Decrypts and decompresses a snapshot into `destination`, verifying every recorded checksum.
+///
+/// `stop` is checked between chunks.
 ///
 /// # Errors
-/// [`Error`]; no file has the name that was asked for then. A stream may have had all bytes but the
-/// last ones.
+/// Fails if the snapshot cannot be read, is corrupt, or cannot be written. The destination file is
+/// then not created, but a stream may have received all but the last bytes.
 pub async fn snapshot(
     repository: &Repository,
     cluster: &ClusterName,
@@ -83,17 +88,19 @@ pub async fn snapshot(
 ) -> Result<Exported, Error> {
     let image = repository.manifest(cluster, &id).await?.manifest.image;
     let chunks = stop.guard(repository.open_image(&image, identities).await?.chunks());
+
     progress.begin("exporting", Some(image.plain_size));
-    let shown = Arc::clone(progress);
-    let size = spawn_blocking(move || write(chunks, destination, shown.as_ref())).await??;
+    let progress = Arc::clone(progress);
+    let size =
+        spawn_blocking(move || write_chunks(chunks, destination, progress.as_ref())).await??;
     Ok(Exported { id, size, sha256: image.plain_sha256 })
 }
 
-/// Writes another tool's snapshot as a plain snapshot file, after checking its digest. A raw
-/// database gets the digest that `etcdutl snapshot restore` expects.
+/// Writes an external snapshot as a plain snapshot file, verifying its checksum. For a raw
+/// database, appends the checksum that `etcdutl snapshot restore` expects.
 ///
 /// # Errors
-/// As [`snapshot`].
+/// Fails in the same cases as [`snapshot`].
 pub async fn external(
     file: FetchedFile,
     Destination(sink): Destination,
@@ -119,7 +126,8 @@ pub async fn external(
 }
 
 impl Sink {
-    /// A file is written under a temporary name, synced, and renamed.
+    /// Calls `write` with the output. A file is written under a temporary name, synced, and then
+    /// renamed.
     fn write_with<T>(
         self,
         write: impl FnOnce(&mut dyn Write) -> Result<T, Error>,
@@ -127,7 +135,7 @@ impl Sink {
         let mut file = match self {
             Self::Stream(mut out) => return write(&mut out),
             Self::NewFile(path) => OutFile::create(&path)?,
-            Self::InPlaceOf(path) => OutFile::in_place_of(&path)?,
+            Self::ReplacedFile(path) => OutFile::in_place_of(&path)?,
         };
         let result = write(&mut file)?;
         file.commit()?;
@@ -135,15 +143,15 @@ impl Sink {
     }
 }
 
-fn write(
+fn write_chunks(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     Destination(sink): Destination,
     progress: &dyn Progress,
 ) -> Result<u64, Error> {
-    sink.write_with(|out| Ok(copy(chunks, out, progress)?))
+    sink.write_with(|out| Ok(copy_chunks(chunks, out, progress)?))
 }
 
-fn copy(
+fn copy_chunks(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     out: &mut dyn Write,
     progress: &dyn Progress,

@@ -1,13 +1,15 @@
-//! A folder or bucket of snapshot files that other programs write, as a repository to read from.
+//! Reads a directory or bucket of external snapshots, which other tools write, as a repository.
 //!
 //! ```text
-//! listing ─▶ folders are clusters ─▶ first bytes of each file ─▶ chosen ─▶ fetched, unpacked
+//! list ─▶ group directories into clusters ─▶ read file headers ─▶ choose ─▶ download and unpack
 //! ```
-//! `names` and `identify` decide what a file is, and `stamps` and `dating` when it was taken.
-//! `fetch` makes a plain local file of it, and from there on the code for any snapshot file takes
-//! over. `choice` and `skipped` report doubts about the chosen file; `series` and `freshness`
-//! detect stale backups. Nothing is written among the files: reports of their drills and audits
-//! stay on this machine ([`Settings::open_reports`]).
+//! `names` and `identify` classify each file, and `stamps` and `dating` determine when it was
+//! taken. `fetch` turns it into a plain local file, which the code for ordinary snapshot files can
+//! read. `choice` and `skipped` report doubts about the chosen file, and `series` and `freshness`
+//! detect stale backups.
+//!
+//! etcdr never writes to such a repository. Its drill and audit reports are stored on this host
+//! ([`Settings::open_reports`]).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,25 +44,26 @@ mod stamps;
 pub use fetch::{FetchedFile, Fetcher};
 pub(crate) use freshness::{FreshnessCheck, MAX_OPTIONAL_BYTES, ReadBudget, target_age};
 
-/// Most files of a cluster that are looked at: the newest.
+/// The maximum number of a cluster's files to examine, starting with the newest.
 pub const MAX_FILES: usize = 10_000;
-/// Files whose first bytes are read at once, and enough to find the newest complete one.
+/// The number of file headers that are read concurrently. This many recent files are also enough to
+/// find the newest complete one.
 pub const RECENT: usize = 16;
-/// Most clusters that an error names.
-const MAX_NAMED: usize = 20;
+/// The maximum number of cluster names in a message.
+const MAX_LISTED_CLUSTERS: usize = 20;
 
-/// A repository of files, as it was listed.
+/// A listing of a directory or bucket that contains external snapshots.
 #[derive(Debug)]
 pub struct FileRepository {
     folder: Folder,
-    /// What may be a snapshot, by cluster, the newest first.
+    /// The files that may be snapshots, by cluster and newest first.
     listed: BTreeMap<ClusterName, Vec<DatedFile>>,
     /// The number of Gardener's delta snapshots, by cluster.
     deltas: BTreeMap<ClusterName, u64>,
     now: DateTime<Utc>,
-    /// Number of all objects.
+    /// The total number of listed objects.
     pub objects: u64,
-    /// What was not looked at, and why.
+    /// The notes about paths that were skipped during the listing.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
@@ -69,45 +72,46 @@ pub struct FileRepository {
 /// The snapshot files of one cluster.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterFiles {
-    /// The cluster.
+    /// The name of the cluster.
     pub cluster: ClusterName,
-    /// The newest first.
+    /// The examined files, newest first.
     pub files: Vec<FoundFile>,
-    /// Older files that are named like snapshots and were not looked at.
+    /// The number of older files that are named like snapshots but were not examined.
     pub older: u64,
-    /// Bytes of both.
+    /// The total size of the examined and the older files.
     pub bytes: u64,
-    /// The files that `older` counts, the newest first.
+    /// The files that `older` counts, newest first.
     unexamined: Vec<DatedFile>,
-    /// The newest first.
+    /// The objects that could not be identified, newest first.
     unrecognized: Vec<UnrecognizedFile>,
     /// The number of Gardener's delta snapshots.
     deltas: u64,
 }
 
-/// A file that is a snapshot, or is named like one.
+/// An external file that is a snapshot or is named like one.
 #[derive(Debug, Clone)]
 pub struct FoundFile {
-    /// What is known of it.
+    /// The name, size, time and state of the file.
     pub facts: SnapshotFile,
     dated: DatedFile,
 }
 
 impl FileRepository {
-    /// Lists the repository of the settings.
+    /// Opens and lists the repository that `settings` selects.
     ///
     /// # Errors
-    /// When it is not there, or cannot be listed.
+    /// Fails if the repository does not exist or cannot be listed.
     pub async fn open(settings: &Settings, now: DateTime<Utc>) -> Result<Self, Error> {
         let folder = Folder::open(&settings.store_location()?, &settings.store_options()?).await;
         let folder = folder.map_err(Error::Folder)?;
-        let listing = folder.list(names::is_named_or_delta).await.map_err(Error::Folder)?;
+        let listing = folder.list(names::is_snapshot_or_delta_name).await.map_err(Error::Folder)?;
+
         let objects = listing.objects;
-        let cut = if listing.is_cut_short() { objects } else { 0 };
+        let truncated_count = if listing.is_cut_short() { objects } else { 0 };
         let notes = [
             (
                 NoticeKind::ExternalListingTruncated,
-                cut,
+                truncated_count,
                 "listed before the limit was reached; point the URL at a subdirectory",
             ),
             (
@@ -122,136 +126,157 @@ impl FileRepository {
             ),
         ];
         let notes = notes.iter().filter(|(_, count, _)| *count > 0);
-        let notes = notes
-            .map(|(kind, count, what)| kind.with(format!("{} {what}", counted(*count, "path"))));
+        let notes = notes.map(|(kind, count, reason)| {
+            kind.with(format!("{} {reason}", counted(*count, "path")))
+        });
 
         let mut by_cluster: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let mut deltas = BTreeMap::new();
-        for file in candidates(listing) {
-            let cluster = names::cluster(&file.name);
+        for file in candidate_files(listing) {
+            let cluster = names::cluster_name(&file.name);
             if names::is_delta(&file.name) {
                 *deltas.entry(cluster).or_default() += 1;
             } else {
                 by_cluster.entry(cluster).or_default().push(file);
             }
         }
-        let dated = |(cluster, files)| (cluster, dating::date_files(files, now));
-        let listed = by_cluster.into_iter().map(dated).collect();
+
+        let date_cluster = |(cluster, files)| (cluster, dating::date_files(files, now));
+        let listed = by_cluster.into_iter().map(date_cluster).collect();
         Ok(Self { folder, listed, deltas, now, objects, notes: Vec::new(), notices: Vec::new() }
             .with_notices(notes))
     }
 
-    /// Its URL, without secrets.
+    /// Returns the URL of the repository, without credentials.
     #[must_use]
     pub fn url(&self) -> String {
         format!("{FILES}{}", self.folder.location())
     }
 
-    /// The folders that hold snapshots.
+    /// Returns one cluster name for each directory that contains snapshots.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if the storage backend is unreachable.
     pub async fn clusters(&self) -> Result<Vec<ClusterName>, Error> {
         Ok(self.clusters_and_notes().await?.0)
     }
 
-    /// Returns the folders that hold snapshots, and a note about the other folders if they hold
-    /// objects that could be backups.
+    /// Returns the clusters, and a note about any other directories that contain objects that could
+    /// be backups.
     pub(crate) async fn clusters_and_notes(
         &self,
     ) -> Result<(Vec<ClusterName>, Option<Notice>), Error> {
-        // Delta snapshots without a full one are a cluster that cannot be restored.
+        // A directory with only delta snapshots counts as a cluster, although it cannot be
+        // restored.
         let mut clusters: BTreeSet<_> = self.deltas.keys().cloned().collect();
-        let mut others = Vec::new();
+        let mut unrecognized_dirs = Vec::new();
         for (cluster, files) in &self.listed {
-            if files.iter().any(|file| names::is_named(&file.listed.name)) {
+            if files.iter().any(|file| names::is_snapshot_name(&file.listed.name)) {
                 clusters.insert(cluster.clone());
                 continue;
             }
-            let all = self.look(cluster, 1).await?;
-            if !all.files.is_empty() {
+            let cluster_files = self.look(cluster, 1).await?;
+            if !cluster_files.files.is_empty() {
                 clusters.insert(cluster.clone());
-            } else if !all.unrecognized.is_empty() {
-                others.push(cluster.as_str());
+            } else if !cluster_files.unrecognized.is_empty() {
+                unrecognized_dirs.push(cluster.as_str());
             }
         }
 
-        let note = (!others.is_empty()).then(|| {
-            let count = others.len();
-            others.truncate(MAX_NAMED);
+        let note = (!unrecognized_dirs.is_empty()).then(|| {
+            let count = unrecognized_dirs.len();
+            unrecognized_dirs.truncate(MAX_LISTED_CLUSTERS);
             NoticeKind::ExternalUnrecognized.with(format!(
                 "directories without any recognizable snapshot ({count}): {}",
-                others.join(", ")
+                unrecognized_dirs.join(", ")
             ))
         });
         Ok((clusters.into_iter().collect(), note))
     }
 
-    /// The cluster that a name means. Where there is only one, it needs no name, and files at the
-    /// top go by any.
+    /// Resolves `wanted` to one of the repository's clusters.
+    ///
+    /// If there is only one cluster, the default name selects it. If all files are at the top
+    /// level, any name selects them.
     ///
     /// # Errors
-    /// [`Error::UnknownCluster`], and when the store does not answer.
+    /// Returns [`Error::UnknownCluster`] if no cluster matches. Also fails if the storage backend
+    /// is unreachable.
     pub async fn cluster(&self, wanted: &ClusterName) -> Result<ClusterName, Error> {
         match self.clusters().await?.as_slice() {
-            known if known.is_empty() || known.contains(wanted) => Ok(wanted.clone()),
+            clusters if clusters.is_empty() || clusters.contains(wanted) => Ok(wanted.clone()),
             [only] if [only, wanted].contains(&&ClusterName::default()) => Ok(only.clone()),
-            known => {
-                let known: Vec<_> = known.iter().take(MAX_NAMED).map(ClusterName::as_str).collect();
-                Err(Error::UnknownCluster { cluster: wanted.clone(), known: known.join(", ") })
+            clusters => {
+                let names: Vec<_> =
+                    clusters.iter().take(MAX_LISTED_CLUSTERS).map(ClusterName::as_str).collect();
+                Err(Error::UnknownCluster { cluster: wanted.clone(), known: names.join(", ") })
             }
         }
     }
 
-    /// Reads the first bytes of a cluster's newest files, until `enough` complete ones are found.
+    /// Reads the headers of a cluster's files, newest first, until at least `min_complete` complete
+    /// snapshots are found or [`MAX_FILES`] is reached.
     ///
     /// # Errors
-    /// When the store does not answer.
-    pub async fn look(&self, cluster: &ClusterName, enough: usize) -> Result<ClusterFiles, Error> {
+    /// Fails if the storage backend is unreachable.
+    pub async fn look(
+        &self,
+        cluster: &ClusterName,
+        min_complete: usize,
+    ) -> Result<ClusterFiles, Error> {
         let mut batches = self.listed.get(cluster).map_or(&[][..], Vec::as_slice).chunks(RECENT);
-        let found = |dated: &DatedFile, head: &Head| FoundFile {
+        let identify_file = |dated: &DatedFile, head: &Head| FoundFile {
             facts: identify::describe(dated, head, self.now),
             dated: dated.clone(),
         };
-        let (mut files, mut others, mut complete) = (Vec::new(), Vec::new(), 0);
-        while complete < enough
+
+        let mut files = Vec::new();
+        let mut non_snapshots = Vec::new();
+        let mut complete_count = 0;
+        while complete_count < min_complete
             && files.len() < MAX_FILES
             && let Some(batch) = batches.next()
         {
-            let heads = try_join_all(batch.iter().map(|file| self.head(&file.listed))).await?;
+            let heads = try_join_all(batch.iter().map(|file| self.read_head(&file.listed))).await?;
             for (dated, head) in batch.iter().zip(heads) {
                 let Some(head) = head else { continue };
                 if !identify::is_snapshot(&dated.listed, &head) {
-                    others.push((dated, head));
+                    non_snapshots.push((dated, head));
                     continue;
                 }
-                let file = found(dated, &head);
-                // A time in the metadata is not known from the listing: any file may be newer.
-                let in_order = file.facts.time_from != Some(TimeSource::Metadata);
-                complete += usize::from(in_order && file.facts.state != FileState::Incomplete);
+                let file = identify_file(dated, &head);
+                // The listing is not sorted by the times in archive headers, so any later file may
+                // be newer.
+                let is_in_listing_order = file.facts.time_from != Some(TimeSource::Metadata);
+                complete_count +=
+                    usize::from(is_in_listing_order && file.facts.state != FileState::Incomplete);
                 files.push(file);
             }
         }
 
-        // A name that differs from a snapshot's only in its numbers is that of a failed backup.
-        let shapes: BTreeSet<_> = files.iter().map(|file| names::shape(&file.facts.name)).collect();
+        // A file whose name differs from a snapshot's only in its numbers is a failed backup.
+        let patterns: BTreeSet<_> =
+            files.iter().map(|file| names::pattern(&file.facts.name)).collect();
         let mut unrecognized = Vec::new();
-        for (dated, head) in others {
-            if shapes.contains(&names::shape(&dated.listed.name)) {
-                files.push(found(dated, &head));
+        for (dated, head) in non_snapshots {
+            if patterns.contains(&names::pattern(&dated.listed.name)) {
+                files.push(identify_file(dated, &head));
             } else if !names::is_companion(&dated.listed.name) {
                 unrecognized.push(UnrecognizedFile::new(dated, &head, self.now));
             }
         }
         files.sort_by_key(|file| Reverse((file.facts.taken_at, file.dated.name_order())));
 
-        let unexamined: Vec<_> =
-            batches.flatten().filter(|file| names::is_named(&file.listed.name)).cloned().collect();
-        let all = files.iter().map(|file| &file.dated).chain(&unexamined);
+        let unexamined: Vec<_> = batches
+            .flatten()
+            .filter(|file| names::is_snapshot_name(&file.listed.name))
+            .cloned()
+            .collect();
+        let counted_files = files.iter().map(|file| &file.dated).chain(&unexamined);
         Ok(ClusterFiles {
             cluster: cluster.clone(),
             older: unexamined.len() as u64,
-            bytes: all.map(|file| file.listed.size).fold(0, u64::saturating_add),
+            bytes: counted_files.map(|file| file.listed.size).fold(0, u64::saturating_add),
             files,
             unexamined,
             unrecognized,
@@ -259,8 +284,9 @@ impl FileRepository {
         })
     }
 
-    /// Returns `None` if the file's writer has renamed or deleted it since the listing.
-    async fn head(&self, listed: &ListedFile) -> Result<Option<Head>, Error> {
+    /// Reads the header of a file. Returns `None` if the file was renamed or deleted after the
+    /// listing.
+    async fn read_head(&self, listed: &ListedFile) -> Result<Option<Head>, Error> {
         match self.folder.head(listed).await {
             Ok(head) => Ok(Some(head)),
             Err(error) if error.store_fault().is_some_and(StoreFault::passes) => Err(error.into()),
@@ -273,30 +299,32 @@ impl FileRepository {
     }
 }
 
-/// The files of a listing that may be snapshots, or failed backups.
-fn candidates(mut listing: FolderListing) -> Vec<ListedFile> {
+/// Returns the listed files that may be snapshots or failed backups.
+fn candidate_files(mut listing: FolderListing) -> Vec<ListedFile> {
     let mut tiny = listing.take_tiny_files();
     let mut files: Vec<_> = listing.into_files().collect();
 
-    let shapes: BTreeSet<_> = files.iter().map(|file| names::shape(&file.name)).collect();
+    let patterns: BTreeSet<_> = files.iter().map(|file| names::pattern(&file.name)).collect();
     tiny.retain(|file| {
         let is_empty_and_dated = file.size == 0 && !stamps::parse(&file.name).is_empty();
-        is_empty_and_dated || shapes.contains(&names::shape(&file.name))
+        is_empty_and_dated || patterns.contains(&names::pattern(&file.name))
     });
     files.extend(tiny);
     files.retain(|file| !names::is_internal(&file.name));
     files
 }
 
-/// Returns when a single file was taken: the time in its name if the file is a later copy, and
-/// otherwise its modification time.
+/// Returns the time at which the snapshot at `path` was taken. This is the time in its name if the
+/// file is a later copy, and otherwise its modification time.
 #[must_use]
 pub fn taken_at_of(path: &Path, modified: Option<DateTime<Utc>>, now: DateTime<Utc>) -> TakenAt {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let listed = ListedFile { modified: modified.unwrap_or_default(), name, size: 0, path: None };
     let dated = dating::date_files(vec![listed], now);
-    match dated.first().and_then(|file| file.taken(&Head::default(), now)) {
-        Some((time, TimeSource::Name)) if modified.is_none_or(|at| (at - time).abs() > SKEW) => {
+    match dated.first().and_then(|file| file.taken_at(&Head::default(), now)) {
+        Some((time, TimeSource::Name))
+            if modified.is_none_or(|modified| (modified - time).abs() > SKEW) =>
+        {
             TakenAt::FileName(time)
         }
         _ => TakenAt::of_file(modified, now),
@@ -304,42 +332,50 @@ pub fn taken_at_of(path: &Path, modified: Option<DateTime<Utc>>, now: DateTime<U
 }
 
 impl ClusterFiles {
-    /// The file that a name means. Only its own ID or file name selects one that is not complete.
+    /// Returns the file that `name` refers to. An incomplete file can be selected only by its ID or
+    /// file name.
     ///
     /// # Errors
-    /// [`Error::UnknownFile`]; [`Error::NeedsManifest`] for a revision or the id of a cluster.
+    /// Returns [`Error::UnknownFile`] unless exactly one file matches, and [`Error::NeedsManifest`]
+    /// if `name` specifies a revision or a cluster ID.
     pub fn find(&self, name: &SnapshotName) -> Result<&FoundFile, Error> {
         if name.revision().is_some() || name.cluster_id().is_some() {
             return Err(Error::NeedsManifest(format!("the snapshot name {name}")));
         }
-        let fitting: Vec<_> = match (name.part(), name.time()) {
-            (Some(part), _) => self.called(part, name.is_file_name()),
+
+        let matches: Vec<_> = match (name.part(), name.time()) {
+            (Some(part), _) => self.match_text(part, name.is_file_name()),
             (None, Some(time)) => {
-                let by_then = |file: &&FoundFile| {
+                let is_early_enough = |file: &&FoundFile| {
                     file.facts.taken_at.is_some() && file.facts.id.time() <= time
                 };
-                self.complete().filter(by_then).take(1).collect()
+                self.complete().filter(is_early_enough).take(1).collect()
             }
             (None, None) => self.complete().skip(name.before_latest()).take(1).collect(),
         };
-        match fitting.as_slice() {
+
+        match matches.as_slice() {
             [file] => Ok(file),
             _ => {
-                let waiting = self.files.first().filter(|_| name.is_latest());
-                waiting.map_or(Ok(()), FoundFile::check)?;
-                let (fitting, files) = (fitting.len(), self.files.len());
-                Err(Error::UnknownFile { name: name.to_string(), fitting, files })
+                let incomplete_newest = self.files.first().filter(|_| name.is_latest());
+                incomplete_newest.map_or(Ok(()), FoundFile::check)?;
+                Err(Error::UnknownFile {
+                    name: name.to_string(),
+                    fitting: matches.len(),
+                    files: self.files.len(),
+                })
             }
         }
     }
 
-    /// A whole path outranks a file name, and both outrank a part of an ID or of a name.
-    fn called(&self, text: &str, is_file_name: bool) -> Vec<&FoundFile> {
+    /// Returns the files that match `text`. A full path takes precedence over a file name, and both
+    /// over a part of an ID or name.
+    fn match_text(&self, text: &str, is_file_name: bool) -> Vec<&FoundFile> {
         let suffix = format!("/{text}");
         let rules: [&dyn Fn(&FoundFile) -> bool; 3] = [
             &|file| file.facts.name == text,
             &|file| file.facts.name.ends_with(&suffix),
-            &|file| !is_file_name && file.is_called(text),
+            &|file| !is_file_name && file.matches_part(text),
         ];
         let matching = |rule: &dyn Fn(&FoundFile) -> bool| -> Vec<_> {
             self.files.iter().filter(|file| rule(file)).collect()
@@ -347,12 +383,12 @@ impl ClusterFiles {
         rules.into_iter().map(matching).find(|files| !files.is_empty()).unwrap_or_default()
     }
 
-    /// Those that are not being written, the newest first.
+    /// Returns the files that are not marked as incomplete, newest first.
     pub fn complete(&self) -> impl Iterator<Item = &FoundFile> {
         self.files.iter().filter(|file| file.facts.state != FileState::Incomplete)
     }
 
-    /// The file before this one.
+    /// Returns the complete file that was taken before the file with the given ID.
     #[must_use]
     pub fn before(&self, id: &SnapshotId) -> Option<&FoundFile> {
         self.complete().skip_while(|file| !file.is(id)).nth(1)
@@ -360,28 +396,29 @@ impl ClusterFiles {
 }
 
 impl FoundFile {
-    /// Whether an id is that of this file. A drill knows its revision, and a list does not.
+    /// Returns `true` if `id` identifies this file. The revision is ignored, because a drill's IDs
+    /// include it but a listing's do not.
     #[must_use]
     pub fn is(&self, id: &SnapshotId) -> bool {
         (self.facts.id.nonce(), self.facts.id.time()) == (id.nonce(), id.time())
     }
 
-    /// When it was last written.
+    /// Returns the modification time of the file.
     #[must_use]
     pub const fn modified(&self) -> DateTime<Utc> {
         self.dated.listed.modified
     }
 
-    fn is_called(&self, part: &str) -> bool {
+    fn matches_part(&self, part: &str) -> bool {
         part.parse().is_ok_and(|id| self.is(&id))
             || self.facts.id.to_string().contains(part)
             || self.facts.name.contains(part)
     }
 
-    /// Refuses a file against which something is known.
+    /// Checks that the file has no known problem.
     ///
     /// # Errors
-    /// [`Error::UnusableFile`].
+    /// Returns [`Error::UnusableFile`] if the file is incomplete, corrupt or unreadable.
     pub fn check(&self) -> Result<(), Error> {
         match &self.facts.reason {
             Some(reason) => Err(self.unusable(self.facts.state, reason.clone())),
@@ -389,28 +426,30 @@ impl FoundFile {
         }
     }
 
+    /// Creates an [`Error::UnusableFile`] for this file.
     pub(crate) fn unusable(&self, state: FileState, reason: String) -> Error {
         Error::UnusableFile { name: self.facts.name.clone(), state, reason }
     }
 
-    /// Notes what is wrong with it.
+    /// Marks the file as unusable for the given reason.
     pub(crate) fn mark(&mut self, state: FileState, reason: String) {
-        (self.facts.state, self.facts.reason) = (state, Some(reason));
+        self.facts.state = state;
+        self.facts.reason = Some(reason);
     }
 
-    /// When it was taken and who says so, as a sentence.
+    /// Describes the file by its name, the time at which it was taken, and the source of that time.
     #[must_use]
     pub fn describe(&self) -> String {
         let SnapshotFile { name, taken_at, time_from, .. } = &self.facts;
         match taken_at.zip(*time_from) {
-            Some((at, source)) => {
-                let at = at.format("%Y-%m-%d %H:%M:%S UTC");
+            Some((time, source)) => {
+                let time = time.format("%Y-%m-%d %H:%M:%S UTC");
                 let source = match source {
                     TimeSource::Name => "its name",
                     TimeSource::Metadata => "its archive header",
                     TimeSource::Object => "its modification time",
                 };
-                format!("{name}, taken at {at} (according to {source})")
+                format!("{name}, taken at {time} (according to {source})")
             }
             None => format!("{name}, taken at an unknown time"),
         }

@@ -1,5 +1,5 @@
-//! Reads keys out of a snapshot, with the values that they had: who has deleted one object by
-//! mistake wants that back, and not the whole cluster of yesterday.
+//! Reads individual keys and their values from a backup, so that a deleted object can be recovered
+//! without restoring the whole cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,57 +27,60 @@ use crate::archive::{Finder, FoundMoment};
 
 pub use crate::kubernetes::at_rest::EncryptionConfig;
 
-/// Bytes of keys and values that are held at once.
+/// The maximum number of bytes of keys and values to hold in memory.
 pub(crate) const MOST_HELD: usize = 64 << 20;
-/// The same for a report.
-const MOST_REPORTED: usize = 256 << 20;
-/// How many near keys are named.
-const NEAREST: usize = 5;
+/// The maximum number of bytes of keys and values to hold in memory for a report.
+const MAX_REPORT_BYTES: usize = 256 << 20;
+/// The maximum number of similar keys to suggest.
+const MAX_SUGGESTIONS: usize = 5;
 
-/// Which values are read.
+/// The values that a search loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Values {
-    /// Those of all keys.
+    /// Load the values of all matching keys.
     All,
-    /// That of a key or object that is named alone: a list shows none.
+    /// Load only the values of individually named keys or objects. A listing shows no values.
     Single,
 }
 
-/// What was found.
+/// The result of searching a backup for keys.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// What was asked for, with custom kinds as their definitions name them.
+    /// The selector that was used, with custom kinds resolved through their CRDs.
     pub selector: Selector,
-    /// The keys that were live.
+    /// The matching live keys, with their newest versions.
     pub keys: BTreeMap<Vec<u8>, Version>,
-    /// Where there are none: those whose names are nearest.
+    /// The most similar key names, if no key matched.
     pub nearest: Vec<String>,
-    /// What damage has put out of reach.
+    /// The revision ranges that could not be read because of corruption.
     pub unread: Vec<UnreadRevisions>,
-    /// All other namespaces and definitions, without their values.
+    /// The namespaces and CRDs that did not match the selector, without their values.
     pub(crate) containers: BTreeMap<Vec<u8>, Version>,
 }
 
 /// The newest version of a key.
 #[derive(Debug)]
 pub struct Version {
-    /// Its row.
+    /// The key of the MVCC record, which contains the revision.
     pub at: RowKey,
-    /// Its value, where that was asked for.
+    /// The value, or an empty vector if it was not requested.
     pub value: Vec<u8>,
-    /// Its lease; 0 for none.
+    /// The ID of the attached lease, or 0 if there is none.
     pub lease: i64,
+    /// etcd's version counter for the key.
     number: i64,
+    /// The size of the value in bytes, even if the value was not loaded.
     size: u64,
-    /// Whether the key has only versions that were to be passed over.
+    /// Whether all versions of the key matched [`Search::passes_over`].
     pub(crate) is_passed_over: bool,
     /// Whether the value was dropped by [`Search::omits_value`].
     pub(crate) is_omitted: bool,
-    defines: Option<Box<ObjectKind>>,
+    /// The custom kind that this key defines, if it is a CRD that the selector needs.
+    defined_kind: Option<Box<ObjectKind>>,
 }
 
 impl Version {
-    /// As reports have it.
+    /// Converts this version of `key` into a report entry.
     #[must_use]
     pub fn stored(self, key: &[u8]) -> StoredKey {
         StoredKey {
@@ -90,85 +93,107 @@ impl Version {
         }
     }
 
-    fn weight(&self, key: &[u8]) -> usize {
-        let names = if self.defines.is_some() { 2048 } else { 0 };
-        2 * size_of::<Self>() + key.len() + self.value.len() + names
+    /// Estimates the number of bytes that this version and its key occupy in memory.
+    fn memory_size(&self, key: &[u8]) -> usize {
+        let kind_size = if self.defined_kind.is_some() { 2048 } else { 0 };
+        2 * size_of::<Self>() + key.len() + self.value.len() + kind_size
     }
 }
 
 impl Found {
-    /// A word can be both a key and a kind. Where there is such a key, the key is meant.
-    fn prefer_keys(&mut self) -> bool {
+    /// Resolves words that are both a key and a kind in favor of the key. Returns `true` if all
+    /// literal keys exist, and then drops all other matches.
+    fn prefer_literal_keys(&mut self) -> bool {
         let keys = &self.selector.keys;
-        let are_keys = !keys.is_empty() && keys.iter().all(|key| self.keys.contains_key(key));
-        if are_keys {
+        let all_keys_exist = !keys.is_empty() && keys.iter().all(|key| self.keys.contains_key(key));
+        if all_keys_exist {
             self.selector.objects.clear();
             self.keys.retain(|key, _| self.selector.fits(key));
         }
-        are_keys
+        all_keys_exist
     }
 
-    /// The custom kinds of that state: `widgets.example.com`.
+    /// Returns the names of the custom kinds in the backup, such as `widgets.example.com`.
     #[must_use]
     pub fn custom_kinds(&self) -> Vec<String> {
-        let all = self.keys.keys().chain(self.containers.keys());
-        let all = all.filter_map(|key| ObjectKey::parse(key)).filter(ObjectKey::is_definition);
-        all.map(|definition| definition.name.to_owned()).collect()
+        self.keys
+            .keys()
+            .chain(self.containers.keys())
+            .filter_map(|key| ObjectKey::parse(key))
+            .filter(ObjectKey::is_definition)
+            .map(|definition| definition.name.to_owned())
+            .collect()
     }
 }
 
-/// Reads the keys that a selector means.
+/// Reads the keys that match `selector`.
 ///
 /// # Errors
-/// [`Error`]. Damaged pages are none: [`Found::unread`] names them.
+/// Fails if the source cannot be read, the selector is ambiguous, or the result is too large.
+/// Corrupt pages are not an error, and are listed in [`Found::unread`].
 pub async fn read(source: KeySource, selector: Selector, values: Values) -> Result<Found, Error> {
     spawn_blocking(move || {
-        let most = MOST_REPORTED;
-        let search = Search { values, most, omits_value: &|_| false, passes_over: &|_| false };
-        let rows = source.rows()?;
-        let image = source.image.filter(|_| source.changes.is_none());
-        let by_index = |image: SealedImage| {
-            image.without_prefetch(|| search.by_index(&image, &rows, &selector))
+        let search = Search {
+            values,
+            most: MAX_REPORT_BYTES,
+            omits_value: &|_| false,
+            passes_over: &|_| false,
         };
-        let found = image.and_then(by_index);
-        found.map_or_else(|| search.run(&rows, selector), Ok)
+        let rows = source.rows()?;
+
+        let image = source.image.filter(|_| source.changes.is_none());
+        let search_index = |image: SealedImage| {
+            image.without_prefetch(|| search.search_index(&image, &rows, &selector))
+        };
+        match image.and_then(search_index) {
+            Some(matches) => Ok(matches),
+            None => search.run(&rows, selector),
+        }
     })
     .await?
 }
 
-/// How keys are searched.
+/// The options for a key search.
 pub(crate) struct Search<'a> {
     pub(crate) values: Values,
-    /// Bytes that may be held.
+    /// The maximum number of bytes of keys and values to hold in memory.
     pub(crate) most: usize,
-    /// Versions of which only the key is needed.
+    /// A predicate for versions whose value is not needed.
     pub(crate) omits_value: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
-    /// Versions that leave the one before them in its place.
+    /// A predicate for versions to skip, so that the previous version of the key is kept.
     pub(crate) passes_over: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
 }
 
 impl Search<'_> {
-    /// One pass over the rows; one more for custom kinds, and one for near keys.
+    /// Scans all records for matching keys. Resolving custom kinds and suggesting similar keys each
+    /// take one more scan.
     pub(crate) fn run(&self, rows: &Rows<Medium>, mut selector: Selector) -> Result<Found, Error> {
-        let mut found = self.pass(rows, &selector)?;
-        if found.prefer_keys() {
-            return Ok(found);
+        let mut matches = self.scan_records(rows, &selector)?;
+        if matches.prefer_literal_keys() {
+            return Ok(matches);
         }
-        let all = found.keys.values().chain(found.containers.values());
-        selector.resolve(&all.filter_map(|one| one.defines.as_deref()).collect::<Vec<_>>())?;
-        if selector != found.selector {
-            drop(found);
-            found = self.pass(rows, &selector)?;
+
+        let versions = matches.keys.values().chain(matches.containers.values());
+        let kinds: Vec<_> =
+            versions.filter_map(|version| version.defined_kind.as_deref()).collect();
+        selector.resolve(&kinds)?;
+        if selector != matches.selector {
+            drop(matches);
+            matches = self.scan_records(rows, &selector)?;
         }
-        if found.keys.is_empty() {
-            found.nearest = nearest(rows, &selector)?;
+
+        if matches.keys.is_empty() {
+            matches.nearest = similar_keys(rows, &selector)?;
         }
-        Ok(found)
+        Ok(matches)
     }
 
-    /// Reads only the pages that lead to keys which are named one by one. `None` where one is not
-    /// found so, whatever the reason: a pass over all rows then says it.
-    fn by_index(
+    /// Looks up individually named keys through the snapshot's index, reading only the pages that
+    /// lead to them.
+    ///
+    /// Returns `None` if a key is not found for any reason. The caller then falls back to a full
+    /// scan, which reports the cause.
+    fn search_index(
         &self,
         image: &SealedImage,
         rows: &Rows<Medium>,
@@ -178,134 +203,156 @@ impl Search<'_> {
         if selector.prefix || selector.keys.is_empty() && !is_object {
             return None;
         }
+
         let mut search = IndexSearch::new(selector);
         image.read_index(&mut |entries| search.push(entries))?;
-        let mut found = Found { selector: selector.clone(), ..Found::default() };
+        let mut matches = Found { selector: selector.clone(), ..Found::default() };
         for (key, mut candidates) in search.candidates {
             let version = loop {
-                let at = candidates.pop_last()?;
-                // It may be of a free page, or of another key with the same hash.
-                let Some(message) = rows.message(at).ok()? else { continue };
-                let row = KeyValue::parse(&message)?;
-                if row.key == key {
-                    break self.version(selector, true, at, &row)?;
+                let record_key = candidates.pop_last()?;
+                // The entry may come from a free page, or belong to another key with the same hash.
+                let Some(message) = rows.message(record_key).ok()? else { continue };
+                let record = KeyValue::parse(&message)?;
+                if record.key == key {
+                    break self.to_version(selector, true, record_key, &record)?;
                 }
             };
-            if version.weight(&key) > self.most / 16 {
+            if version.memory_size(&key) > self.most / 16 {
                 return None;
             }
             if !version.at.tombstone {
-                found.keys.insert(key, version);
+                matches.keys.insert(key, version);
             }
         }
-        (found.prefer_keys() || is_object && !found.keys.is_empty()).then_some(found)
+        (matches.prefer_literal_keys() || is_object && !matches.keys.is_empty()).then_some(matches)
     }
 
-    fn pass(&self, rows: &Rows<Medium>, selector: &Selector) -> Result<Found, Error> {
-        let mut found = Found { selector: selector.clone(), ..Found::default() };
-        let choose = |at, row: &KeyValue<'_>| {
-            let is_wanted = selector.fits(row.key);
-            let version = self.version(selector, is_wanted, at, row)?;
-            let weight = version.weight(row.key);
-            Some(((is_wanted, row.key.to_vec(), version), weight))
+    /// Scans all records once, and collects the newest version of each matching key, namespace and
+    /// CRD.
+    fn scan_records(&self, rows: &Rows<Medium>, selector: &Selector) -> Result<Found, Error> {
+        let mut matches = Found { selector: selector.clone(), ..Found::default() };
+        let choose = |record_key, record: &KeyValue<'_>| {
+            let is_wanted = selector.fits(record.key);
+            let version = self.to_version(selector, is_wanted, record_key, record)?;
+            let memory_size = version.memory_size(record.key);
+            Some(((is_wanted, record.key.to_vec(), version), memory_size))
         };
-        let mut held = 0;
-        found.unread = rows.select(&choose, &mut |(is_wanted, key, version)| {
-            let all = if is_wanted { &mut found.keys } else { &mut found.containers };
-            if held > self.most || version.is_passed_over && all.contains_key(&key) {
+
+        let mut buffered_bytes = 0;
+        matches.unread = rows.select(&choose, &mut |(is_wanted, key, version)| {
+            let versions = if is_wanted { &mut matches.keys } else { &mut matches.containers };
+            if buffered_bytes > self.most || version.is_passed_over && versions.contains_key(&key) {
                 return;
             }
-            held -= all.remove(&key).map_or(0, |before| before.weight(&key));
+            buffered_bytes -=
+                versions.remove(&key).map_or(0, |previous| previous.memory_size(&key));
             if !version.at.tombstone {
-                held += version.weight(&key);
-                all.insert(key, version);
+                buffered_bytes += version.memory_size(&key);
+                versions.insert(key, version);
             }
         })?;
-        if held > self.most { Err(Error::TooMuch { most: self.most }) } else { Ok(found) }
+        if buffered_bytes > self.most {
+            Err(Error::TooMuch { most: self.most })
+        } else {
+            Ok(matches)
+        }
     }
 
-    fn version(
+    /// Converts a record into a [`Version`]. Returns `None` unless it is wanted, a namespace or a
+    /// CRD.
+    fn to_version(
         &self,
         selector: &Selector,
         is_wanted: bool,
-        at: RowKey,
-        row: &KeyValue<'_>,
+        record_key: RowKey,
+        record: &KeyValue<'_>,
     ) -> Option<Version> {
-        let object = ObjectKey::parse(row.key);
-        let is_definition = object.is_some_and(|one| one.is_definition());
-        if !is_wanted && !is_definition && !object.is_some_and(|one| one.is_namespace()) {
+        let object = ObjectKey::parse(record.key);
+        let is_definition = object.is_some_and(|object| object.is_definition());
+        if !is_wanted && !is_definition && !object.is_some_and(|object| object.is_namespace()) {
             return None;
         }
+
         let has_value = self.values == Values::All
             || selector.is_single()
-            || selector.keys.iter().any(|key| key == row.key);
-        let explains = is_definition && selector.needs_definitions();
-        let is_omitted = is_wanted && (self.omits_value)(row);
+            || selector.keys.iter().any(|key| key == record.key);
+        let needs_definition = is_definition && selector.needs_definitions();
+        let is_omitted = is_wanted && (self.omits_value)(record);
         Some(Version {
-            at,
+            at: record_key,
             is_omitted,
             value: if is_wanted && has_value && !is_omitted {
-                row.value.to_vec()
+                record.value.to_vec()
             } else {
                 Vec::new()
             },
-            lease: row.lease,
-            number: row.version,
-            size: row.value.len() as u64,
-            is_passed_over: !at.tombstone && (self.passes_over)(row),
-            defines: explains.then(|| ObjectKind::defined_by(row.value)).flatten().map(Box::new),
+            lease: record.lease,
+            number: record.version,
+            size: record.value.len() as u64,
+            is_passed_over: !record_key.tombstone && (self.passes_over)(record),
+            defined_kind: needs_definition
+                .then(|| ObjectKind::defined_by(record.value))
+                .flatten()
+                .map(Box::new),
         })
     }
 }
 
-/// The live keys that share most pairs of letters with what was asked for (Dice's coefficient):
-/// cheap enough for millions of keys, and indifferent to which part was mistyped.
-fn nearest(rows: &Rows<Medium>, selector: &Selector) -> Result<Vec<String>, Error> {
-    /// Nobody types a longer key.
-    const LONGEST: usize = 512;
-    /// More than are named, since later rows delete some.
-    const KEPT: usize = 1000;
-    fn pairs(text: &str) -> Vec<(u8, u8)> {
+/// Returns the live keys that are most similar to the requested one.
+///
+/// Similarity is Dice's coefficient over pairs of adjacent bytes. It is cheap enough for millions
+/// of keys, and does not depend on which part was mistyped.
+fn similar_keys(rows: &Rows<Medium>, selector: &Selector) -> Result<Vec<String>, Error> {
+    /// Longer keys are skipped, because a user would not type them.
+    const MAX_KEY_BYTES: usize = 512;
+    /// This exceeds the number of suggestions, because later records may delete candidates.
+    const MAX_CANDIDATES: usize = 1000;
+    fn bigrams(text: &str) -> Vec<(u8, u8)> {
         let mut pairs: Vec<_> = text.bytes().zip(text.bytes().skip(1)).collect();
         pairs.sort_unstable();
         pairs.dedup();
         pairs
     }
-    let wanted = pairs(&selector.example());
-    let choose = |at: RowKey, row: &KeyValue<'_>| {
-        let name = (row.key.len() <= LONGEST).then(|| selector.name_of(row.key))?;
-        let own = pairs(&name);
-        let shared = own.iter().filter(|pair| wanted.binary_search(pair).is_ok()).count();
-        let percent = 200 * shared / (own.len() + wanted.len()).max(1);
+
+    let wanted = bigrams(&selector.example());
+
+    let choose = |record_key: RowKey, record: &KeyValue<'_>| {
+        let name = (record.key.len() <= MAX_KEY_BYTES).then(|| selector.name_of(record.key))?;
+        let candidate = bigrams(&name);
+        let shared = candidate.iter().filter(|pair| wanted.binary_search(pair).is_ok()).count();
+        let percent = 200 * shared / (candidate.len() + wanted.len()).max(1);
         let weight = name.len();
-        (percent >= 30).then_some(((at.tombstone, (Reverse(percent), name)), weight))
+        (percent >= 30).then_some(((record_key.tombstone, (Reverse(percent), name)), weight))
     };
+
     let mut best = BTreeSet::new();
     rows.select(&choose, &mut |(is_deleted, key)| {
         if is_deleted {
             best.remove(&key);
-        } else if best.insert(key) && best.len() > KEPT {
+        } else if best.insert(key) && best.len() > MAX_CANDIDATES {
             best.pop_last();
         }
     })?;
-    Ok(best.into_iter().take(NEAREST).map(|(_, name)| name).collect())
+    Ok(best.into_iter().take(MAX_SUGGESTIONS).map(|(_, name)| name).collect())
 }
 
-// A state of a cluster whose keys are read where they are: a file, a snapshot, or a moment.
+// Sources whose keys are read in place: a file, a snapshot or a point in time.
 
-/// Each thread holds a frame of the image, packed and plain.
-const MOST_WORKERS: usize = 4;
+/// The maximum number of reader threads. Each holds one frame of snapshot data, both compressed and
+/// decompressed.
+const MAX_WORKERS: usize = 4;
 
-/// A state that is ready to be read.
+/// A snapshot, file or point in time whose keys can be read without a restore.
 pub struct KeySource {
-    /// Gives a reader, whose caches end with it.
+    /// Opens a new reader, whose caches are freed when it is dropped.
     open: Box<dyn Fn() -> Medium + Send>,
+    /// The archived changes to apply on top of the snapshot, for a point in time.
     changes: Option<Changes>,
-    /// For its index.
+    /// The stored snapshot data, used to read its key index.
     image: Option<SealedImage>,
 }
 
-/// A file or an image.
+/// A random-access reader over a local file or stored snapshot data.
 pub(crate) struct Medium(Arc<dyn ReadAt + Send>);
 
 impl ReadAt for Medium {
@@ -319,19 +366,19 @@ impl ReadAt for Medium {
 }
 
 impl KeySource {
-    /// A plain snapshot file or database.
+    /// Opens a plain snapshot file or database.
     ///
     /// # Errors
-    /// When it cannot be opened.
+    /// Fails if the file cannot be opened.
     pub fn file(path: &Path) -> Result<Self, Error> {
         let file = Arc::new(LocalFile::open(path)?);
         Ok(Self { open: Box::new(move || Medium(file.clone())), changes: None, image: None })
     }
 
-    /// A snapshot of the finder's cluster.
+    /// Opens a stored snapshot of the finder's cluster.
     ///
     /// # Errors
-    /// When its image does not open with these keys.
+    /// Fails if the snapshot cannot be read, or cannot be decrypted with the finder's keys.
     pub async fn snapshot(finder: &Finder<'_>, id: &SnapshotId) -> Result<Self, Error> {
         let manifest = finder.repository.manifest(finder.cluster, id).await?.manifest;
         let image = finder.repository.open_image(&manifest.image, finder.identities).await?;
@@ -342,10 +389,11 @@ impl KeySource {
         })
     }
 
-    /// A moment of the archive. No database is written for it, and so no HashKV is compared.
+    /// Opens a point in time in the change archive. No database is built, so the HashKV is not
+    /// verified.
     ///
     /// # Errors
-    /// As [`KeySource::snapshot`].
+    /// Fails in the same cases as [`KeySource::snapshot`].
     pub async fn moment(finder: &Finder<'_>, moment: &FoundMoment) -> Result<Self, Error> {
         let segments = Mutex::new(finder.changes_to(moment));
         let source = Arc::new(move |up_to, take: &mut TakeRow<'_>| {
@@ -355,26 +403,30 @@ impl KeySource {
         Ok(Self { changes: Some(changes), ..Self::snapshot(finder, &moment.base).await? })
     }
 
-    /// What happens to the keys of `newest` when a selection of this state is restored.
+    /// Computes, for each kind, how restoring `selection` from this source would change the keys in
+    /// `newest`.
     ///
     /// # Errors
-    /// When one of the two is damaged or cannot be read.
+    /// Fails if either source is corrupt or cannot be read.
     pub async fn compare(
         self,
         newest: Self,
         selection: Selection,
     ) -> Result<Vec<KindChanges>, Error> {
-        let keeps = move |key: &[u8]| {
-            let any = |all: &[String]| all.iter().any(|one| key.starts_with(one.as_bytes()));
+        let is_selected = move |key: &[u8]| {
+            let has_any_prefix = |prefixes: &[String]| {
+                prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+            };
             let Selection { only_prefixes: only, exclude_prefixes: excluded, .. } = &selection;
-            (only.is_empty() || any(only)) && !any(excluded)
+            (only.is_empty() || has_any_prefix(only)) && !has_any_prefix(excluded)
         };
-        spawn_blocking(move || Ok(compare(&|| self.rows(), &|| newest.rows(), &keeps)?)).await?
+        spawn_blocking(move || Ok(compare(&|| self.rows(), &|| newest.rows(), &is_selected)?))
+            .await?
     }
 
-    /// Blocks.
+    /// Opens the MVCC records for scanning. This function blocks.
     pub(crate) fn rows(&self) -> etcdr_restore_engine::Result<Rows<Medium>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Rows::open((self.open)(), self.changes.clone(), cores.min(MOST_WORKERS))
+        Rows::open((self.open)(), self.changes.clone(), cores.min(MAX_WORKERS))
     }
 }

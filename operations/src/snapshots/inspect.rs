@@ -1,4 +1,4 @@
-//! Shows what a snapshot of a repository holds, as far as it can be read.
+//! Reports the readable contents of a snapshot in a repository.
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use tokio::task::spawn_blocking;
 
 use crate::snapshots::verify::Error;
 
-/// Inspects the image of a snapshot where it is: frames are fetched and opened as they are wanted,
-/// and nothing is written to disk. Frames that do not open are findings.
+/// Inspects a snapshot without writing anything to disk.
+///
+/// Frames are downloaded and decoded on demand. A frame that cannot be decoded becomes a finding.
 ///
 /// # Errors
-/// When the image as a whole cannot be opened, or the store cannot be reached.
+/// Fails if the snapshot data cannot be opened at all, or the storage backend is unreachable.
 pub async fn snapshot(
     repository: &Repository,
     cluster: &ClusterName,
@@ -28,12 +29,15 @@ pub async fn snapshot(
 ) -> Result<InspectReport, Error> {
     let manifest = repository.manifest(cluster, id).await?.manifest;
     let image = repository.open_image(&manifest.image, identities).await?.random();
-    let (subject, shown) = (id.to_string(), Arc::clone(progress));
+
+    let subject = id.to_string();
+    let progress = Arc::clone(progress);
     let form = Form::RepositoryImage;
     let inspected = spawn_blocking(move || {
-        engine::database(subject, form, image, is_damage, options, shown.as_ref())
+        engine::database(subject, form, image, is_corruption, options, progress.as_ref())
     });
     let mut report = inspected.await??;
+
     if let Some(cluster_id) = manifest.cluster_id {
         report.cluster.id = Some(cluster_id);
         report.cluster.id_from = Some("manifest".to_owned());
@@ -41,7 +45,7 @@ pub async fn snapshot(
     Ok(report)
 }
 
-/// Whether bytes of the image are damaged, and not merely out of reach.
-fn is_damage(error: &io::Error) -> bool {
+/// Returns `true` if a read failed because the data is corrupt rather than unavailable.
+fn is_corruption(error: &io::Error) -> bool {
     carried(error).is_some_and(|error| error.exit_code() == ExitCode::Damaged)
 }

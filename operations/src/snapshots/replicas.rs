@@ -11,23 +11,23 @@ use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{not_considered, query_secondaries};
 use crate::snapshots::resolve::{Query, Stored, select};
 
-/// What another repository holds of the cluster.
+/// A secondary repository that contains a requested recovery point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replica {
-    /// Its name.
+    /// The name of the repository.
     pub repository: String,
-    /// How many snapshots.
+    /// The number of snapshots of the cluster in this repository.
     pub snapshots: usize,
-    /// What was asked for, as that repository has it: the id of a snapshot, or the name of a moment
-    /// between two of them.
+    /// The name of the recovery point in this repository: a snapshot ID, or the name of a point in
+    /// time.
     pub wanted: String,
 }
 
 #[doc(hidden)]
 pub use Replica as Elsewhere;
 
-/// Asks the other configured repositories for a snapshot. Those that do not answer in time, or do
-/// not have it, are left out.
+/// Returns the secondary repositories that contain the recovery point `name`. Repositories that do
+/// not respond in time are omitted.
 pub async fn look(settings: &Settings, name: &SnapshotName, now: DateTime<Utc>) -> Vec<Replica> {
     let cluster = &settings.config.cluster;
     let replies = query_secondaries(settings, |repository| async move {
@@ -35,41 +35,47 @@ pub async fn look(settings: &Settings, name: &SnapshotName, now: DateTime<Utc>) 
         let identities =
             if query.is_point_in_time() { settings.identities()? } else { Identities::none() };
         let finder = Finder::new(&repository, cluster, &identities, now);
-        let snapshots = repository.list(cluster).await?.ids.len();
+        let snapshot_count = repository.list(cluster).await?.ids.len();
 
         let id = match query.find(&finder, &mut Vec::new()).await {
-            Ok(Stored::PointInTime(_)) => return Ok((snapshots, name.to_string())),
+            Ok(Stored::PointInTime(_)) => return Ok((snapshot_count, name.to_string())),
             Ok(Stored::Snapshot(snapshot)) => snapshot.id,
             // The nearest snapshot still helps if the change archive does not cover the name.
             Err(_) => repository.resolve(cluster, name, now).await?,
         };
         // A snapshot with an untrusted or corrupt manifest does not help.
         repository.manifest(cluster, &id).await?;
-        Ok((snapshots, id.to_string()))
+        Ok((snapshot_count, id.to_string()))
     });
-    let replica = |(repository, reply): (String, Result<_, Error>)| {
-        reply.ok().map(|(snapshots, wanted)| Replica { repository, snapshots, wanted })
+
+    let to_replica = |(repository, reply): (String, Result<_, Error>)| {
+        reply.ok().map(|(snapshot_count, wanted)| Replica {
+            repository,
+            snapshots: snapshot_count,
+            wanted,
+        })
     };
-    replies.await.into_iter().filter_map(replica).collect()
+    replies.await.into_iter().filter_map(to_replica).collect()
 }
 
-/// Which of these snapshots the other configured repositories have: names, each with some of them.
+/// Returns the name of each secondary repository that contains any of `ids`, with the IDs that it
+/// contains.
 pub async fn holding(settings: &Settings, ids: &[SnapshotId]) -> Vec<(String, Vec<SnapshotId>)> {
     let cluster = &settings.config.cluster;
-    let replies = query_secondaries(settings, |opened| async move {
-        let listed = opened.list(cluster).await?.ids;
+    let replies = query_secondaries(settings, |repository| async move {
+        let listed = repository.list(cluster).await?.ids;
         Ok(ids.iter().filter(|id| listed.contains(id)).copied().collect::<Vec<_>>())
     });
-    let found = replies.await.into_iter().filter_map(|(name, ids)| Some((name, ids.ok()?)));
-    found.filter(|(_, ids)| !ids.is_empty()).collect()
+    let responses = replies.await.into_iter().filter_map(|(name, ids)| Some((name, ids.ok()?)));
+    responses.filter(|(_, ids)| !ids.is_empty()).collect()
 }
 
-/// A further repository that has the newest state of all that answer.
+/// The secondary repository with the newest data among all reachable repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewestCopy {
-    /// Its name.
+    /// The name of the repository.
     pub repository: String,
-    /// Whether the first one answered. If not, it may have more.
+    /// Whether the primary repository responded. If not, it may have newer data.
     pub first_answers: bool,
 }
 
@@ -96,7 +102,8 @@ pub struct SecondarySnapshots {
     pub newest: Option<Candidate>,
 }
 
-/// Lists a cluster in each secondary repository. Also returns a note for each that is unreachable.
+/// Lists a cluster's snapshots in each secondary repository. Also returns a note for each
+/// repository that is unreachable.
 pub async fn snapshots(
     settings: &Settings,
     cluster: &ClusterName,
@@ -109,15 +116,15 @@ pub async fn snapshots(
         Ok((listing.ids, newest))
     });
 
-    let mut found = Vec::new();
+    let mut listings = Vec::new();
     let mut notes = Vec::new();
     for (repository, reply) in replies.await {
         match reply {
-            Ok((ids, newest)) => found.push(SecondarySnapshots { repository, ids, newest }),
+            Ok((ids, newest)) => listings.push(SecondarySnapshots { repository, ids, newest }),
             Err(error) => notes.push(not_considered(&repository, &error)),
         }
     }
-    (found, notes)
+    (listings, notes)
 }
 
 /// Returns the newest snapshot that is trusted, not suspect, and stored in full. With `cluster_id`,
@@ -135,6 +142,7 @@ pub async fn newest_restorable(
     first_restorable(repository, &Recent::of(repository, cluster, &listing, now), cluster_id).await
 }
 
+/// Returns the newest restorable snapshot among the first [`WINDOW`] entries of `recent`.
 async fn first_restorable(
     repository: &Repository,
     recent: &Recent<'_>,

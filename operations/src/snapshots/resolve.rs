@@ -34,7 +34,7 @@ pub use query::{BuildOptions, Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
 pub(crate) use selection::select;
 
-/// A recovery point as the user gave it.
+/// A recovery point as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reference {
     /// The name of a snapshot or of a point in time.
@@ -48,11 +48,13 @@ pub enum Reference {
 pub enum Scope {
     /// The primary repository and all secondary ones.
     AllRepositories,
-    /// Only the repository of the settings: the user chose it, or the command modifies it.
+    /// Only the repository that the settings select, because the user chose it or the command
+    /// modifies it.
     OneRepository,
 }
 
-/// Restorable data. `P` is a point in time that was only found, or one that was also built.
+/// The restorable data that a reference resolves to. `P` represents a point in time, either before
+/// or after its database is built.
 pub enum Source<P> {
     /// A snapshot in a repository.
     Snapshot(Box<OpenRepository>, StoredSnapshot),
@@ -66,11 +68,11 @@ pub enum Source<P> {
     DataDirectory(PathBuf),
 }
 
-/// The repository that holds a source.
+/// An open repository that contains a [`Source`], with the settings used to open it.
 pub struct OpenRepository {
     /// The settings that select this repository.
     pub settings: Settings,
-    /// The repository.
+    /// The opened repository.
     pub repository: Repository,
     now: DateTime<Utc>,
 }
@@ -84,7 +86,8 @@ impl OpenRepository {
             .with_memory(Memory::of(&self.settings))
     }
 
-    /// Reads the identities only for a point in time, so that checks without a key stay possible.
+    /// Loads the decryption keys only for a point in time, so that snapshots can be checked without
+    /// a key.
     fn identities_for(&self, query: &Query<'_>) -> Result<Identities, Error> {
         if query.is_point_in_time() { self.settings.identities() } else { Ok(Identities::none()) }
     }
@@ -99,18 +102,19 @@ impl OpenRepository {
 
 /// The outcome of resolving a reference.
 pub struct Resolution<T> {
-    /// The data, or the reason why there is none.
+    /// The resolved data, or the error that prevented resolution.
     pub result: Result<T, Error>,
-    /// The secondary repository that was read, unless it was the one of the settings.
+    /// The name of the secondary repository that was read, or `None` if no secondary one was
+    /// selected.
     pub secondary: Option<String>,
-    /// The warnings and notes, which apply to an error too.
+    /// The warnings and notes, which are also relevant if `result` is an error.
     pub notices: Vec<Notice>,
 }
 
-/// Resolves references.
+/// Resolves snapshot names and paths to restorable data.
 #[derive(Clone)]
 pub struct Resolver<'a> {
-    /// The repositories, the cluster name and the keys.
+    /// The settings that provide the repositories, the cluster name and the decryption keys.
     pub settings: &'a Settings,
     /// The repositories to consider.
     pub scope: Scope,
@@ -124,9 +128,11 @@ pub struct Resolver<'a> {
     pub now: DateTime<Utc>,
 }
 
-/// A reference after the steps that [`Resolver::find`] and [`Resolver::build`] share.
+/// A partly resolved reference, as shared by [`Resolver::find`] and [`Resolver::build`].
 enum Located<P> {
+    /// The reference is fully resolved.
     Source(Source<P>),
+    /// The name must still be looked up in this repository.
     InRepository(Box<OpenRepository>, SnapshotName),
 }
 
@@ -144,7 +150,7 @@ impl Resolver<'_> {
     /// Resolves a reference without building the database of a point in time.
     pub async fn find(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
         let Resolution { result, secondary, mut notices } = self.locate(reference).await;
-        let found = async {
+        let lookup = async {
             let (repository, name) = match result? {
                 Located::Source(source) => return Ok(source),
                 Located::InRepository(repository, name) => (repository, name),
@@ -154,7 +160,7 @@ impl Resolver<'_> {
             let stored = query.find(&repository.finder(&identities), &mut notices).await?;
             Ok(repository.into_source(stored))
         };
-        let result = Box::pin(found).await;
+        let result = Box::pin(lookup).await;
         Resolution { result, secondary, notices }
     }
 
@@ -184,6 +190,8 @@ impl Resolver<'_> {
         Query::new(name, self.snapshot_only)
     }
 
+    /// Resolves a path or an external snapshot completely. For any other name, opens the repository
+    /// to search.
     async fn locate<P>(&self, reference: &Reference) -> Resolution<Located<P>> {
         let name = match reference {
             Reference::Name(name) => name,

@@ -1,4 +1,4 @@
-//! Checks one snapshot or one file level by level, until a level fails.
+//! Verifies a snapshot or a file one level at a time, and stops at the first level that fails.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,13 +32,14 @@ pub use remembered::{found_good, remember};
 
 mod remembered;
 
-/// Threads that check a database; more would wait for the same memory.
+/// The maximum number of threads that check a database. More threads would be limited by memory
+/// bandwidth.
 const MAX_WORKERS: usize = 4;
 
-/// Most pages of the ledger that are reported one by one.
+/// The maximum number of unusable deletion log pages that are reported individually.
 const MAX_UNUSABLE_PAGES: usize = 10;
 
-/// What to do when a level finds damage.
+/// The advice for a snapshot that is found to be corrupt.
 pub const USE_ANOTHER: &str =
     "Take a new snapshot now. To restore, choose a different snapshot from `etcdr snapshot list`.";
 
@@ -52,7 +53,7 @@ pub fn use_another() -> Message {
     ]
 }
 
-const fn damaged(code: &'static str) -> FindingKind {
+const fn corruption_kind(code: &'static str) -> FindingKind {
     FindingKind {
         code,
         severity: Severity::Damage,
@@ -61,18 +62,19 @@ const fn damaged(code: &'static str) -> FindingKind {
     }
 }
 
-/// The manifest cannot be read, or its signature is wrong.
-pub const MANIFEST_DAMAGED: FindingKind = damaged("manifest.damaged");
-/// The stored object is missing, or not the one that the manifest promises.
-pub const OBJECT_DAMAGED: FindingKind = damaged("object.damaged");
-/// The object does not open, or holds other bytes than it should.
-pub const CONTENT_DAMAGED: FindingKind = damaged("content.damaged");
-/// The database in it cannot be read.
-pub const STRUCTURE_DAMAGED: FindingKind = damaged("structure.damaged");
+/// The manifest is unreadable or has an invalid signature.
+pub const MANIFEST_DAMAGED: FindingKind = corruption_kind("manifest.damaged");
+/// The stored object is missing or does not match the manifest.
+pub const OBJECT_DAMAGED: FindingKind = corruption_kind("object.damaged");
+/// The snapshot data cannot be decrypted or decompressed, or does not match its checksum.
+pub const CONTENT_DAMAGED: FindingKind = corruption_kind("content.damaged");
+/// The database in the snapshot cannot be read.
+pub const STRUCTURE_DAMAGED: FindingKind = corruption_kind("structure.damaged");
 /// The findings whose advice is [`use_another`].
 pub const DAMAGED_KINDS: [FindingKind; 4] =
     [MANIFEST_DAMAGED, OBJECT_DAMAGED, CONTENT_DAMAGED, STRUCTURE_DAMAGED];
-/// A manifest that this one follows is gone or was exchanged; this snapshot may still be sound.
+/// The previous manifest in the chain is missing or was replaced. The snapshot itself may still be
+/// intact.
 pub const CHAIN_BROKEN: FindingKind = FindingKind {
     code: "manifest.chain.broken",
     severity: Severity::Warning,
@@ -81,14 +83,14 @@ pub const CHAIN_BROKEN: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The save recorded a reason not to trust it.
+/// The manifest marks the snapshot as suspect.
 pub const SUSPECT: FindingKind = FindingKind {
     code: "snapshot.suspect",
     severity: Severity::Warning,
     advice: "Check the affected members, and prefer a snapshot that is not marked as suspect.",
     commands: &[],
 };
-/// An earlier snapshot of the same etcd cluster holds a higher revision.
+/// An earlier snapshot of the same etcd cluster has a higher revision.
 pub const REVISION_BACK: FindingKind = FindingKind {
     code: "snapshot.revision.back",
     severity: Severity::Warning,
@@ -97,7 +99,7 @@ pub const REVISION_BACK: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The list of the digests of an image's pieces is gone, or is not the one that the manifest names.
+/// The list of chunk checksums is missing or does not match the manifest.
 pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
     severity: Severity::Warning,
@@ -106,7 +108,7 @@ pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The files of the host are gone, or are not those that the manifest names.
+/// The host files are missing or do not match the manifest.
 pub const FILES_UNUSABLE: FindingKind = FindingKind {
     code: "files.unusable",
     severity: Severity::Warning,
@@ -115,7 +117,7 @@ pub const FILES_UNUSABLE: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// A page of the ledger of deleted snapshots cannot be used: what it says explains no gap.
+/// A page of the deletion log is unusable, so its entries cannot account for missing snapshots.
 pub const LEDGER_UNREADABLE: FindingKind = FindingKind {
     code: "ledger.unreadable",
     severity: Severity::Warning,
@@ -125,7 +127,7 @@ pub const LEDGER_UNREADABLE: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// Kinds of findings that are made here, and not by the engine.
+/// The kinds of findings that this module reports, in addition to the restore engine's.
 pub const KINDS: [FindingKind; 10] = [
     MANIFEST_DAMAGED,
     OBJECT_DAMAGED,
@@ -139,13 +141,14 @@ pub const KINDS: [FindingKind; 10] = [
     LEDGER_UNREADABLE,
 ];
 
-/// How a snapshot is verified. A [`Level`] alone writes nothing to disk.
+/// The options for verifying a snapshot. Options converted from a [`Level`] write nothing to disk.
 #[derive(Debug, Clone)]
 pub struct VerifyOptions {
-    /// The last level.
+    /// The highest level to check.
     pub level: Level,
-    /// Where level `semantic` may keep an unnamed file when there are a million rows or more. It
-    /// holds hashes of keys and numbers, no key and no value.
+    /// The directory in which level `semantic` may create an unnamed temporary file, for databases
+    /// with a million records or more. The file contains key hashes and numbers, but no keys or
+    /// values.
     pub scratch_dir: Option<PathBuf>,
 }
 
@@ -155,10 +158,12 @@ impl From<Level> for VerifyOptions {
     }
 }
 
-/// Verifies one snapshot of a repository. `identities` are used from level `content` on.
+/// Verifies one snapshot in a repository. `identities` are needed only for level `content` and
+/// above.
 ///
 /// # Errors
-/// When the check could not be made: no key, store unreachable. Damage is a finding.
+/// Fails if the check cannot run, for example without a decryption key or if the storage backend is
+/// unreachable. Corruption is a finding in the report.
 pub async fn snapshot(
     repository: &Repository,
     cluster: &ClusterName,
@@ -168,14 +173,15 @@ pub async fn snapshot(
     progress: &Arc<dyn Progress>,
     now: DateTime<Utc>,
 ) -> Result<VerifyReport, Error> {
-    let mut run = Verification::new(id.to_string(), options.into());
+    let mut verification = Verification::new(id.to_string(), options.into());
     let loaded = match repository.manifest(cluster, id).await {
         Ok(loaded) => loaded,
         Err(error) => {
-            run.note_error(MANIFEST_DAMAGED, Level::Manifest, &id.to_string(), error)?;
-            return Ok(run.report);
+            verification.record_error(MANIFEST_DAMAGED, Level::Manifest, &id.to_string(), error)?;
+            return Ok(verification.report);
         }
     };
+
     let mut findings = chain_findings(repository.chain(&loaded).await?, id);
     let listing = repository.list(cluster).await?;
     let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
@@ -183,25 +189,31 @@ pub async fn snapshot(
         let kind = match anomaly {
             Anomaly::Suspect(_) => SUSPECT,
             Anomaly::WentBack { .. } => REVISION_BACK,
-            // That matters to whoever restores.
+            // This anomaly is reported during a restore instead.
             Anomaly::BeganAnew { .. } => return None,
         };
         Some(kind.at(id.to_string(), anomaly.to_string()))
     }));
-    run.note(Level::Manifest, findings);
-    let end = image_levels(repository, &loaded.manifest, identities, &mut run, progress).await;
-    // A prune with a short grace may have taken the image since: that is no damage.
-    let bad = end.is_err() || !run.report.ok;
-    if bad && repository.is_gone_since(cluster, id).await.unwrap_or(false) {
-        let (cluster, name) = (cluster.clone(), id.to_string());
+    verification.record_level(Level::Manifest, findings);
+
+    let result =
+        verify_data_levels(repository, &loaded.manifest, identities, &mut verification, progress)
+            .await;
+    // A prune with a short grace period may have deleted the data in the meantime, which is not
+    // corruption.
+    let has_failed = result.is_err() || !verification.report.ok;
+    if has_failed && repository.is_gone_since(cluster, id).await.unwrap_or(false) {
+        let cluster = cluster.clone();
+        let name = id.to_string();
         let gone = RepositoryError::UnknownSnapshot { cluster, name, nearest: Vec::new() };
         return Err(gone.into());
     }
-    end.map(|()| run.report)
+    result.map(|()| verification.report)
 }
 
-/// The levels from `object` on for a manifest that was read and believed already. What was found
-/// before an error is in the report beside it.
+/// Verifies a snapshot from level `object` up, given a manifest that was already read and trusted.
+///
+/// If an error occurs, the returned report contains the findings up to that point.
 pub async fn image(
     repository: &Repository,
     manifest: &Manifest,
@@ -209,65 +221,77 @@ pub async fn image(
     identities: &Identities,
     progress: &Arc<dyn Progress>,
 ) -> (VerifyReport, Result<(), Error>) {
-    let mut run = Verification::new(manifest.id.to_string(), options.into());
-    run.note(Level::Manifest, Vec::new());
-    let outcome = image_levels(repository, manifest, identities, &mut run, progress).await;
-    (run.report, outcome)
+    let mut verification = Verification::new(manifest.id.to_string(), options.into());
+    verification.record_level(Level::Manifest, Vec::new());
+    let outcome =
+        verify_data_levels(repository, manifest, identities, &mut verification, progress).await;
+    (verification.report, outcome)
 }
 
-async fn image_levels(
+/// Runs the requested levels from `object` up.
+async fn verify_data_levels(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
-    run: &mut Verification,
+    verification: &mut Verification,
     progress: &Arc<dyn Progress>,
 ) -> Result<(), Error> {
     let image = &manifest.image;
-    run.report.plain_size = Some(image.plain_size);
-    if !run.wants(Level::Object) {
+    verification.report.plain_size = Some(image.plain_size);
+    if !verification.should_run(Level::Object) {
         return Ok(());
     }
-    let mut read = None;
-    if run.wants(Level::Content) {
-        match read_content(repository, manifest, identities, run.options(), progress).await {
+
+    let mut content_pass = None;
+    if verification.should_run(Level::Content) {
+        match read_content(repository, manifest, identities, verification.options(), progress).await
+        {
             Err(error) if !matches!(error.exit_code(), ExitCode::Damaged | ExitCode::Key) => {
                 return Err(error);
             }
-            other => read = Some(other),
+            other => content_pass = Some(other),
         }
     }
-    // The content comes to its end only when the stored bytes had their digests. Where it did not,
-    // the object alone shows which level fails.
-    let is_whole = matches!(&read, Some(Ok(read)) if read.content.sha256.is_some());
-    object_level(repository, manifest, is_whole, run, progress).await?;
-    let ReadImage { sealed, content, examined } = match read.filter(|_| run.wants(Level::Content)) {
+
+    // Reading the content to the end also verifies the stored bytes. If the read failed, a separate
+    // check of the object determines which level is at fault.
+    let is_object_verified =
+        matches!(&content_pass, Some(Ok(pass)) if pass.content.sha256.is_some());
+    verify_object_level(repository, manifest, is_object_verified, verification, progress).await?;
+    let ContentPass { sealed, content, examined } = match content_pass
+        .filter(|_| verification.should_run(Level::Content))
+    {
         None => return Ok(()),
-        Some(Ok(read)) => read,
+        Some(Ok(pass)) => pass,
         Some(Err(error)) => {
-            return run.note_error(CONTENT_DAMAGED, Level::Content, &image.key, error);
+            return verification.record_error(CONTENT_DAMAGED, Level::Content, &image.key, error);
         }
     };
-    run.note(Level::Content, content.findings);
-    if run.wants(Level::Structure) {
-        let (random, shown) = (sealed.random(), Arc::clone(progress));
-        let (options, manifest) = (run.options(), manifest.clone());
-        let again = move || examine(random, &options, Some(&manifest), shown.as_ref());
-        let examined = spawn_blocking(move || examined.map_or_else(again, Ok));
-        run.note_examined(examined.await?, &image.key)?;
+    verification.record_level(Level::Content, content.findings);
+
+    if verification.should_run(Level::Structure) {
+        let reader = sealed.random();
+        let progress = Arc::clone(progress);
+        let options = verification.options();
+        let manifest = manifest.clone();
+        let second_pass =
+            move || check_database(reader, &options, Some(&manifest), progress.as_ref());
+        let examined = spawn_blocking(move || examined.map_or_else(second_pass, Ok));
+        verification.record_database_levels(examined.await?, &image.key)?;
     }
     Ok(())
 }
 
-/// Level `object`. An image that `is_whole` is not read again.
-async fn object_level(
+/// Runs level `object`. If `is_object_verified` is set, the snapshot data is not read again.
+async fn verify_object_level(
     repository: &Repository,
     manifest: &Manifest,
-    is_whole: bool,
-    run: &mut Verification,
+    is_object_verified: bool,
+    verification: &mut Verification,
     progress: &Arc<dyn Progress>,
 ) -> Result<(), Error> {
     let image = &manifest.image;
-    let checked = if is_whole {
+    let checked = if is_object_verified {
         repository.lost_pieces(image).await
     } else {
         progress.begin("reading the stored object", Some(image.stored_size));
@@ -275,17 +299,22 @@ async fn object_level(
         progress.end();
         checked
     };
+
     match checked {
-        Ok(lost) => {
+        Ok(chunk_list_error) => {
             let place = image.pieces.as_ref().map_or("", |list| list.key.as_str());
-            let lost = lost.map(|error| PIECES_UNUSABLE.at(place, error.to_string()));
-            run.note(Level::Object, lost.into_iter().collect());
+            let finding =
+                chunk_list_error.map(|error| PIECES_UNUSABLE.at(place, error.to_string()));
+            verification.record_level(Level::Object, finding.into_iter().collect());
         }
-        Err(error) => run.note_error(OBJECT_DAMAGED, Level::Object, &image.key, error)?,
+        Err(error) => {
+            verification.record_error(OBJECT_DAMAGED, Level::Object, &image.key, error)?;
+        }
     }
+
     match repository.sealed_host_files(manifest).await {
         Err(RepositoryError::Damaged { key, reason, .. }) => {
-            run.report.findings.push(FILES_UNUSABLE.at(key, reason));
+            verification.report.findings.push(FILES_UNUSABLE.at(key, reason));
         }
         other => drop(other?),
     }
@@ -298,49 +327,53 @@ fn chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
         Chain::Broken { unusable_pages } => {
             let message = "the previous manifest in the chain is missing or modified, and the \
                 deletion log does not account for it";
-            let mut found = vec![CHAIN_BROKEN.at(id.to_string(), message)];
-            found.extend(unusable_pages.into_iter().take(MAX_UNUSABLE_PAGES).map(unreadable));
-            found
+            let mut findings = vec![CHAIN_BROKEN.at(id.to_string(), message)];
+            findings.extend(unusable_pages.into_iter().take(MAX_UNUSABLE_PAGES).map(unreadable));
+            findings
         }
     }
 }
 
-/// That a page of the ledger cannot be used.
+/// Creates the finding for an unusable page of the deletion log.
 pub(crate) fn unreadable(page: Unusable) -> Finding {
     let reason: String = page.reason.chars().take(400).collect();
     LEDGER_UNREADABLE.at(page.key, reason)
 }
 
-/// An image that was read from its first byte on.
-struct ReadImage {
+/// The results of one sequential pass over snapshot data.
+struct ContentPass {
     sealed: SealedImage,
     content: Content,
-    /// The higher levels, where the same pass has shown the structure to be sound.
+    /// The results of the higher levels, if the same pass showed that the structure is intact.
     examined: Option<Examined>,
 }
 
-/// Decrypts, unpacks and hashes an image once.
+/// Decrypts, decompresses and hashes the snapshot data, normally in a single pass.
 async fn read_content(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
     VerifyOptions { level, scratch_dir }: VerifyOptions,
     progress: &Arc<dyn Progress>,
-) -> Result<ReadImage, Error> {
-    let (image, manifest) = (&manifest.image, manifest.clone());
-    let (sealed, progress) =
-        (repository.open_image(image, identities).await?, Arc::clone(progress));
-    let (size, sha256) = (image.plain_size, image.plain_sha256);
+) -> Result<ContentPass, Error> {
+    let image = &manifest.image;
+    let manifest = manifest.clone();
+    let sealed = repository.open_image(image, identities).await?;
+    let progress = Arc::clone(progress);
+    let size = image.plain_size;
+    let sha256 = image.plain_sha256;
     let expected = move |checked| Some(Expected { size, sha256, checked });
+
     let read = move || {
-        let (mut chunks, by_reader) = (sealed.chunks(), expected(Checked::ByReader));
+        let mut chunks = sealed.chunks();
+        let by_reader = expected(Checked::ByReader);
         let (mut content, examined) = match level {
             Level::Semantic => semantic::content_and_rows(
                 &mut chunks,
                 by_reader,
                 &sealed.random(),
                 Some(&manifest),
-                workers().into(),
+                worker_count().into(),
                 scratch_dir.as_deref(),
                 &*progress,
             )?,
@@ -354,28 +387,30 @@ async fn read_content(
             }
             _ => (engine::content(chunks, by_reader, &*progress)?, None),
         };
-        // The level promises that etcd's own digest was checked: the engine says what is wrong.
+
+        // This level must verify etcd's own checksum. If the checksum was not confirmed, read the
+        // data again so that the engine reports the reason.
         let has_digest = content.form == Some(Form::Snapshot) && sealed.ends_with_digest();
         if content.findings.is_empty() && !has_digest {
             content = engine::content(sealed.chunks(), expected(Checked::Here), &*progress)?;
         }
-        Ok(ReadImage { sealed, content, examined })
+        Ok(ContentPass { sealed, content, examined })
     };
     spawn_blocking(read).await?
 }
 
-fn workers() -> usize {
+fn worker_count() -> usize {
     thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS)
 }
 
-/// The levels that read a database.
-fn examine(
+/// Runs level `structure` and, if requested, level `semantic` on a database.
+fn check_database(
     image: impl ReadAt,
     options: &VerifyOptions,
     manifest: Option<&Manifest>,
     progress: &dyn Progress,
 ) -> etcdr_restore_engine::Result<Examined> {
-    let workers = workers();
+    let workers = worker_count();
     if options.level >= Level::Semantic {
         let budget = ScanBudget { table: semantic::KEY_TABLE, ..workers.into() };
         let scratch_dir = options.scratch_dir.as_deref();
@@ -385,55 +420,65 @@ fn examine(
     Ok(Examined { structure, semantic: None })
 }
 
-/// Verifies a file from level `content` on: its bytes, which come as `chunks`, then its database.
-/// An archive goes to `content` only.
+/// Verifies a file from level `content` up: first its bytes, supplied as `chunks`, and then its
+/// database.
+///
+/// A compressed or encrypted file supports only level `content`.
 ///
 /// # Errors
-/// As for [`snapshot`].
+/// Fails if the check cannot run. Corruption is a finding in the report.
 pub async fn file(
     path: &Path,
     chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
     options: impl Into<VerifyOptions>,
     progress: &Arc<dyn Progress>,
 ) -> Result<VerifyReport, Error> {
-    let (subject, mut options) = (path.display().to_string(), options.into());
+    let subject = path.display().to_string();
+    let mut options = options.into();
     options.level = options.level.max(Level::Content);
-    let mut run = Verification::new(subject.clone(), options.clone());
-    // The database in a plain file is checked while its bytes are hashed: both mostly wait for the
-    // same pages of the file.
-    let plain = options.level >= Level::Structure && unpack::is_plain(path)?;
-    let examined = if plain { Some(LocalFile::open(path)?) } else { None };
+    let mut verification = Verification::new(subject.clone(), options.clone());
+
+    // Check the database of a plain file while its bytes are hashed, because both tasks mostly wait
+    // for the same pages.
+    let can_check_database = options.level >= Level::Structure && unpack::is_plain(path)?;
+    let database = if can_check_database { Some(LocalFile::open(path)?) } else { None };
     let examined =
-        examined.map(|file| spawn_blocking(move || examine(file, &options, None, &Hidden)));
-    let shown = Arc::clone(progress);
-    let content = spawn_blocking(move || engine::content(chunks, None, shown.as_ref()));
+        database.map(|file| spawn_blocking(move || check_database(file, &options, None, &Hidden)));
+
+    let progress = Arc::clone(progress);
+    let content = spawn_blocking(move || engine::content(chunks, None, progress.as_ref()));
     match content.await? {
         Ok(content) => {
-            run.report.plain_size = Some(content.size);
-            run.note(Level::Content, content.findings);
+            verification.report.plain_size = Some(content.size);
+            verification.record_level(Level::Content, content.findings);
         }
-        Err(error) => run.note_error(CONTENT_DAMAGED, Level::Content, &subject, error)?,
+        Err(error) => {
+            verification.record_error(CONTENT_DAMAGED, Level::Content, &subject, error)?;
+        }
     }
+
     match examined {
         Some(examined) => {
-            // When the bytes are wrong, what was found in the database means nothing.
+            // If the content is corrupt, the findings about the database are meaningless.
             let examined = examined.await?;
-            if run.wants(Level::Structure) {
-                run.note_examined(examined, &subject)?;
+            if verification.should_run(Level::Structure) {
+                verification.record_database_levels(examined, &subject)?;
             }
         }
-        None if run.wants(Level::Structure) => return Err(Error::Packed { file: subject }),
+        None if verification.should_run(Level::Structure) => {
+            return Err(Error::Packed { file: subject });
+        }
         None => {}
     }
-    Ok(run.report)
+    Ok(verification.report)
 }
 
-/// The outcome of a verification that came to this end. Damage that was found before an error
-/// counts: the error takes nothing of it back.
+/// Returns the verdict for a verification's findings and final result. Corruption that was found
+/// before an error takes precedence over the error.
 #[must_use]
-pub fn verdict<E: Diagnose + ?Sized>(found: &[Finding], end: Result<(), &E>) -> Verdict {
-    let damage = found.iter().find(|finding| finding.severity >= Severity::Damage);
-    match (damage, end) {
+pub fn verdict<E: Diagnose + ?Sized>(findings: &[Finding], result: Result<(), &E>) -> Verdict {
+    let damage = findings.iter().find(|finding| finding.severity >= Severity::Damage);
+    match (damage, result) {
         (Some(damage), _) => Verdict::Damaged(damage.message.clone()),
         (None, Ok(())) => Verdict::Good,
         (None, Err(error)) if error.exit_code() == ExitCode::Damaged => {
@@ -443,7 +488,7 @@ pub fn verdict<E: Diagnose + ?Sized>(found: &[Finding], end: Result<(), &E>) -> 
     }
 }
 
-/// Runs levels one after the other until one fails.
+/// A verification in progress, which accumulates the report level by level.
 struct Verification {
     report: VerifyReport,
     scratch_dir: Option<PathBuf>,
@@ -470,13 +515,13 @@ impl Verification {
         VerifyOptions { level: self.report.level, scratch_dir: self.scratch_dir.clone() }
     }
 
-    /// Whether the next level is wanted and everything before it passed.
-    fn wants(&self, level: Level) -> bool {
+    /// Returns `true` if `level` was requested and all earlier levels passed.
+    fn should_run(&self, level: Level) -> bool {
         self.report.ok && level <= self.report.level
     }
 
-    /// Notes the findings of a level: it passed when none says damage.
-    fn note(&mut self, level: Level, findings: Vec<Finding>) {
+    /// Records the findings of a level. The level passes unless a finding indicates corruption.
+    fn record_level(&mut self, level: Level, findings: Vec<Finding>) {
         self.report.ok = findings.iter().all(|finding| finding.severity < Severity::Damage);
         if self.report.ok {
             self.report.passed.push(level);
@@ -484,7 +529,8 @@ impl Verification {
         self.report.findings.extend(findings);
     }
 
-    fn note_examined(
+    /// Records the results of levels `structure` and `semantic`.
+    fn record_database_levels(
         &mut self,
         examined: etcdr_restore_engine::Result<Examined>,
         place: &str,
@@ -492,21 +538,21 @@ impl Verification {
         let Examined { structure, semantic } = match examined {
             Ok(examined) => examined,
             Err(error) => {
-                return self.note_error(STRUCTURE_DAMAGED, Level::Structure, place, error);
+                return self.record_error(STRUCTURE_DAMAGED, Level::Structure, place, error);
             }
         };
         self.report.revision = structure.facts.map(|facts| facts.revision);
-        self.note(Level::Structure, structure.findings);
-        if let Some(semantic) = semantic.filter(|_| self.wants(Level::Semantic)) {
-            self.note(Level::Semantic, semantic.findings);
+        self.record_level(Level::Structure, structure.findings);
+        if let Some(semantic) = semantic.filter(|_| self.should_run(Level::Semantic)) {
+            self.record_level(Level::Semantic, semantic.findings);
             self.report.contents = semantic.contents;
         }
         Ok(())
     }
 
-    /// Damage becomes a finding; other errors (no key, store unreachable) end the verification,
-    /// because they say nothing about the data.
-    fn note_error(
+    /// Records corruption as a finding. Returns any other error, such as a missing key or an
+    /// unreachable storage backend, because it is no evidence about the data.
+    fn record_error(
         &mut self,
         kind: FindingKind,
         level: Level,
@@ -517,7 +563,7 @@ impl Verification {
         if error.exit_code() != ExitCode::Damaged {
             return Err(error);
         }
-        self.note(level, vec![kind.at(place, error.to_string())]);
+        self.record_level(level, vec![kind.at(place, error.to_string())]);
         Ok(())
     }
 }

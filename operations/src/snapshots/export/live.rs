@@ -1,5 +1,5 @@
-//! Writes what a live cluster gives to a file, as `etcdctl snapshot save` does: no repository is
-//! needed, and none learns of it.
+//! Saves a snapshot of a running cluster to a file, like `etcdctl snapshot save`. No repository is
+//! involved.
 
 use std::io;
 use std::sync::Arc;
@@ -14,39 +14,41 @@ use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::{Destination, Error, write};
+use super::{Destination, Error, write_chunks};
 use crate::backup::capture::{Pace, health, source};
 use crate::support::stop::Interrupted;
 
-/// Chunks between the stream and the disk; etcd sends 32 KiB at a time.
-const QUEUE: usize = 64;
+/// The maximum number of chunks queued between the stream and the disk. etcd sends 32 KiB per
+/// chunk.
+const MAX_QUEUED_CHUNKS: usize = 64;
 
-/// Whom to ask, and how.
+/// The options for saving a snapshot of a running cluster.
 pub struct LiveRequest {
-    /// Endpoints to choose from.
+    /// The endpoints from which one member is chosen.
     pub endpoints: Vec<ConnectOptions>,
-    /// Revisions by which the chosen member may be behind the newest that answers.
+    /// The maximum number of revisions by which the chosen member may lag behind the newest
+    /// reachable member.
     pub max_lag: u64,
-    /// Time without progress after which the stream counts as dead.
+    /// The maximum time that the snapshot stream may deliver no data.
     pub stall_timeout: Duration,
-    /// How fast and for how long etcd may be asked.
+    /// The limits on the rate and duration of the transfer.
     pub pace: Arc<Pace>,
 }
 
-/// A file that was written.
+/// The result of saving a snapshot of a running cluster.
 #[derive(Debug)]
 pub struct SavedLive {
-    /// Size, digest, and what the database says of itself.
+    /// The size, checksum and metadata of the snapshot.
     pub scanned: ScannedSnapshot,
-    /// The endpoint that gave it.
+    /// The endpoint that sent the snapshot.
     pub endpoint: String,
-    /// The member behind it, where it said so.
+    /// The ID of the member that sent the snapshot, or `None` if the member did not report it.
     pub member_id: Option<MemberId>,
-    /// Its cluster, where it said so.
+    /// The ID of the etcd cluster, or `None` if the member did not report it.
     pub cluster_id: Option<ClusterId>,
-    /// Version of the etcd that gave it, where that is 3.6 or later.
+    /// The version that the snapshot stream reported, or `None` before etcd 3.6.
     pub server_version: Option<String>,
-    /// What a person should check.
+    /// The warnings that need the user's attention.
     pub warnings: Vec<String>,
     /// Information that needs no action.
     pub notes: Vec<String>,
@@ -54,12 +56,14 @@ pub struct SavedLive {
     pub notices: Vec<Notice>,
 }
 
-/// Writes the snapshot of one healthy member. etcd's digest and the pages that lead to the revision
-/// are checked on the way, and the file gets its name when all of it was right.
+/// Writes a snapshot of one healthy member to `destination`.
+///
+/// etcd's checksum and the pages that lead to the revision are verified during the transfer. A file
+/// gets its final name only if these checks pass.
 ///
 /// # Errors
-/// [`Error`]; no file has the name that was asked for then, or the earlier one still has it. A
-/// stream may have had all bytes but the last ones.
+/// Fails if the snapshot cannot be read, is corrupt, or cannot be written. The destination file is
+/// then not created or replaced, but a stream may have received all but the last bytes.
 pub async fn live(
     request: LiveRequest,
     destination: Destination,
@@ -68,24 +72,28 @@ pub async fn live(
     let LiveRequest { endpoints, max_lag, stall_timeout, pace } = request;
     let source = source::choose(endpoints, max_lag).await?;
     let health = health::examine(&source).await;
-    let watched = health.lost().is_none();
-    let _watching = watched.then(|| pace.watch(&source.client, &source.options)).flatten();
+    let has_quorum = health.lost().is_none();
+    let _watching = has_quorum.then(|| pace.watch(&source.client, &source.options)).flatten();
+
     pace.opening();
     let stream = source.open(health.silent, stall_timeout).await?;
     pace.opened(stream.total());
     progress.begin("saving", Some(stream.total()));
-    let (send, pieces) = mpsc::channel(QUEUE);
-    let shown = Arc::clone(progress);
-    let writing = spawn_blocking(move || {
-        let mut passing = Passing { pieces, scanner: Some(SnapshotScanner::new()), found: None };
-        write(&mut passing, destination, shown.as_ref())?;
-        passing.found.ok_or_else(|| Error::Io(carry(Interrupted)))
+
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let writer_progress = Arc::clone(progress);
+    let writer = spawn_blocking(move || {
+        let mut chunks =
+            ScanningChunks { receiver, scanner: Some(SnapshotScanner::new()), scanned: None };
+        write_chunks(&mut chunks, destination, writer_progress.as_ref())?;
+        chunks.scanned.ok_or_else(|| Error::Io(carry(Interrupted)))
     });
-    let sent = pace.bound(pass_on(stream, send, &pace)).await;
-    let written = writing.await?;
-    // Why the stream ended is the reason; that the file is cut then is what follows.
+    let sent = pace.bound(forward_stream(stream, sender, &pace)).await;
+    let written = writer.await?;
+    // Report a stream error first, because it is the cause of any truncated file.
     let server_version = sent?;
     let scanned = written?;
+
     let suspicions = health.suspicions(scanned.facts.revision);
     let suspicions = suspicions.into_iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason));
     let empty = scanned.facts.empty_note();
@@ -102,49 +110,53 @@ pub async fn live(
     Ok(saved.with_notices(suspicions.chain(health.warnings).chain(empty)))
 }
 
-/// A chunk, or the end that etcd announced: a sender that is merely gone has not said it.
-type Piece = Option<Bytes>;
+/// A chunk, or `None` for the end of etcd's stream. A closed channel without this marker means that
+/// the transfer was interrupted.
+type StreamItem = Option<Bytes>;
 
-/// Gives the stream to the thread that writes, and returns the version that etcd said. Where the
-/// thread has ended, its own error tells why.
-async fn pass_on(
+/// Forwards the snapshot stream to the writer thread, and returns the version that etcd reported.
+///
+/// Stops without an error if the writer has exited, because the writer reports its own error.
+async fn forward_stream(
     mut stream: SnapshotStream,
-    send: mpsc::Sender<Piece>,
+    sender: mpsc::Sender<StreamItem>,
     pace: &Pace,
 ) -> Result<Option<String>, Error> {
     while let Some(chunk) = stream.next().await {
         let chunk = chunk?;
         pace.taken(chunk.len() as u64).await;
-        if send.send(Some(chunk)).await.is_err() {
+        if sender.send(Some(chunk)).await.is_err() {
             break;
         }
     }
-    let _ = send.send(None).await;
+    let _ = sender.send(None).await;
     Ok(stream.storage_version().map(str::to_owned))
 }
 
-/// The file on its way to the disk. It ends with an error unless all of it came and is sound.
-struct Passing {
-    pieces: mpsc::Receiver<Piece>,
-    /// Gone when the end was judged.
+/// An iterator that verifies snapshot chunks as it yields them. It ends with an error unless the
+/// snapshot is complete and valid.
+struct ScanningChunks {
+    receiver: mpsc::Receiver<StreamItem>,
+    /// The scanner, or `None` once the stream has ended.
     scanner: Option<SnapshotScanner>,
-    found: Option<ScannedSnapshot>,
+    /// The result of the scan, once the whole snapshot has been verified.
+    scanned: Option<ScannedSnapshot>,
 }
 
-impl Iterator for Passing {
+impl Iterator for ScanningChunks {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut scanner = self.scanner.take()?;
-        match self.pieces.blocking_recv() {
+        match self.receiver.blocking_recv() {
             Some(Some(chunk)) => {
                 let pushed = scanner.push(&chunk);
                 self.scanner = Some(scanner);
                 Some(pushed.map(|()| chunk).map_err(carry))
             }
             Some(None) => match scanner.finish() {
-                Ok(found) => {
-                    self.found = Some(found);
+                Ok(scanned) => {
+                    self.scanned = Some(scanned);
                     None
                 }
                 Err(error) => Some(Err(carry(error))),
@@ -166,40 +178,48 @@ mod tests {
 
     const SNAPSHOT: &str = "../restore-engine/tests/data/history-3.5.30.db";
 
-    /// What comes of pieces, and whether there is a file.
-    fn wrote(pieces: Vec<Piece>, path: &Path) -> (Result<u64, Error>, bool) {
-        let (send, receive) = mpsc::channel(pieces.len().max(1));
-        pieces.into_iter().for_each(|piece| send.try_send(piece).unwrap());
-        drop(send);
+    /// Writes `items` to `path`, and returns the result and whether the file exists.
+    fn write_items(items: Vec<StreamItem>, path: &Path) -> (Result<u64, Error>, bool) {
+        let (sender, receiver) = mpsc::channel(items.len().max(1));
+        items.into_iter().for_each(|item| sender.try_send(item).unwrap());
+        drop(sender);
         let scanner = Some(SnapshotScanner::new());
-        let mut passing = Passing { pieces: receive, scanner, found: None };
+        let mut chunks = ScanningChunks { receiver, scanner, scanned: None };
         let destination = Destination::file(path.to_owned()).unwrap();
-        let written = write(&mut passing, destination, &Hidden);
-        assert_eq!(written.is_ok(), passing.found.is_some());
+        let written = write_chunks(&mut chunks, destination, &Hidden);
+        assert_eq!(written.is_ok(), chunks.scanned.is_some());
         (written, path.exists())
     }
 
-    /// Cut, without etcd's end, or with one byte changed: no file.
+    /// No file is created if the snapshot is truncated, corrupt, or lacks the end marker.
     #[test]
-    fn only_a_whole_and_sound_snapshot_gets_its_name() {
+    fn file_is_created_only_for_complete_valid_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("snapshot.db");
-        let whole = std::fs::read(SNAPSHOT).unwrap();
-        let pieces = |bytes: &[u8]| {
+        let complete = std::fs::read(SNAPSHOT).unwrap();
+        let to_items = |bytes: &[u8]| {
             let chunks = bytes.chunks(10_000).map(|chunk| Some(Bytes::copy_from_slice(chunk)));
             chunks.collect::<Vec<_>>()
         };
-        let end = |bytes: &[u8]| [pieces(bytes), vec![None]].concat();
-        let mut changed = whole.clone();
-        changed[whole.len() / 2] ^= 1;
-        let cut = &whole[..whole.len() - 32];
-        for bad in [pieces(&whole), end(cut), end(&changed), end(&[]), Vec::new()] {
-            let (written, there) = wrote(bad, &path);
-            assert!(written.is_err() && !there, "{written:?}");
+        let with_end = |bytes: &[u8]| [to_items(bytes), vec![None]].concat();
+        let mut changed = complete.clone();
+        changed[complete.len() / 2] ^= 1;
+        let truncated = &complete[..complete.len() - 32];
+
+        for invalid in [
+            to_items(&complete),
+            with_end(truncated),
+            with_end(&changed),
+            with_end(&[]),
+            Vec::new(),
+        ] {
+            let (written, file_exists) = write_items(invalid, &path);
+            assert!(written.is_err() && !file_exists, "{written:?}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-        let (written, there) = wrote(end(&whole), &path);
-        assert!(written.unwrap() == whole.len() as u64 && there);
-        assert_eq!(std::fs::read(&path).unwrap(), whole);
+
+        let (written, file_exists) = write_items(with_end(&complete), &path);
+        assert!(written.unwrap() == complete.len() as u64 && file_exists);
+        assert_eq!(std::fs::read(&path).unwrap(), complete);
     }
 }

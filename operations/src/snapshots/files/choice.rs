@@ -1,4 +1,5 @@
-//! Reports when the other evidence of time would make a name select another file. Pure.
+//! Warns when file names and modification times disagree about which file a snapshot name selects.
+//! Does no I/O.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::SnapshotName;
@@ -6,14 +7,14 @@ use etcdr_repository::newest::SKEW;
 use etcdr_schemas::report::TimeSource;
 use etcdr_schemas::{Notice, NoticeKind, NoticeLevel};
 
-use super::dating::{DatedFile, MAX_EAST, MAX_WEST, NamedTime};
+use super::dating::{DatedFile, MAX_AHEAD_OF_UTC, MAX_BEHIND_UTC, NamedTime};
 use super::stamps::Precision;
 use super::{ClusterFiles, FoundFile};
 
 impl ClusterFiles {
-    /// Returns what a user must know when `name` resolves to `chosen`: files that were skipped on
-    /// the way, and times that disagree about the choice. [`super::Fetcher::fetch_by_name`] adds
-    /// these notices to its result.
+    /// Returns the notices about resolving `name` to `chosen`: skipped files, and timestamps that
+    /// would select a different file. [`super::Fetcher::fetch_by_name`] adds these notices to its
+    /// result.
     #[must_use]
     pub fn choice_notices(&self, name: &SnapshotName, chosen: &FoundFile) -> Vec<Notice> {
         if name.part().is_some() {
@@ -21,7 +22,7 @@ impl ClusterFiles {
         }
         let mut notices = Vec::from_iter(self.time_conflict(name, chosen));
         if name.before_latest() == 0 {
-            notices.extend(self.passed_over(chosen, name.time()));
+            notices.extend(self.unusable_newer_notices(chosen, name.time()));
             notices.extend(self.unrecognized_notices(Some(chosen), name.time()));
         }
         notices
@@ -34,14 +35,15 @@ impl ClusterFiles {
         Some(Notice { level: NoticeLevel::Note, ..conflict })
     }
 
+    /// Returns a warning if another source of time would resolve `name` to a different file.
     fn time_conflict(&self, name: &SnapshotName, chosen: &FoundFile) -> Option<Notice> {
         let is_other = |file: &&FoundFile| file.facts.id != chosen.facts.id;
         let older = self.complete().skip_while(is_other).skip(1).map(|file| &file.dated);
-        let choice = Choice {
+        let choice = FileChoice {
             newer: self.complete().take_while(is_other).map(|file| &file.dated).collect(),
             chosen: &chosen.dated,
             older: older.chain(&self.unexamined).collect(),
-            zone_is_assumed: matches!(chosen.dated.named, NamedTime::AssumedUtc(_))
+            is_zone_assumed: matches!(chosen.dated.named, NamedTime::AssumedUtc(_))
                 && chosen.facts.time_from == Some(TimeSource::Name),
         };
         let (evidence, rival) = choice.conflict(name.time())?;
@@ -70,50 +72,59 @@ impl ClusterFiles {
     }
 }
 
-/// A chosen file among the others, each list with the newest first.
-struct Choice<'a> {
+/// The chosen file and the files around it. Both lists are sorted newest first.
+struct FileChoice<'a> {
     newer: Vec<&'a DatedFile>,
     chosen: &'a DatedFile,
     older: Vec<&'a DatedFile>,
-    zone_is_assumed: bool,
+    is_zone_assumed: bool,
 }
 
-/// The evidence that selects another file.
+/// The kind of evidence that points to a different file than the chosen one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Evidence {
+    /// The modification times select a different file.
     ModificationTimes,
+    /// The times in the file names select a different file.
     Names,
-    /// The names, but both files show the same offset from UTC.
+    /// The names select a different file when read as UTC, but both files have the same UTC offset.
     LocalNames,
+    /// The chosen file's name has no time zone, and a zone other than UTC selects a different file.
     UnknownZone,
 }
 
-impl<'a> Choice<'a> {
-    /// `until` is the time of `@TIME`.
+impl<'a> FileChoice<'a> {
+    /// Returns a file that other evidence would select instead. `until` is the time of an `@TIME`
+    /// name.
     fn conflict(&self, until: Option<DateTime<Utc>>) -> Option<(Evidence, &'a DatedFile)> {
-        let by = |evidence| move |rival| (evidence, rival);
+        let with_evidence = |evidence| move |rival| (evidence, rival);
         self.rival_by_modification(until)
-            .map(by(Evidence::ModificationTimes))
-            .or_else(|| self.rival_by_name_order(until).map(by(Evidence::Names)))
-            .or_else(|| self.rival_in_another_zone(until?).map(by(Evidence::UnknownZone)))
+            .map(with_evidence(Evidence::ModificationTimes))
+            .or_else(|| self.rival_by_name_order(until).map(with_evidence(Evidence::Names)))
+            .or_else(|| {
+                self.rival_in_another_zone(until?).map(with_evidence(Evidence::UnknownZone))
+            })
             .or_else(|| self.rival_by_name_time(until?))
     }
 
-    /// Files that were copied together differ by less than the tolerance, whatever their order.
+    /// Returns the file that the modification times would select instead. Differences up to
+    /// [`SKEW`] are ignored, because files that were copied together can be in any order.
     fn rival_by_modification(&self, until: Option<DateTime<Utc>>) -> Option<&'a DatedFile> {
-        let written = |file: &DatedFile| file.listed.modified;
-        let chosen = written(self.chosen);
+        let modified = |file: &DatedFile| file.listed.modified;
+        let chosen_modified = modified(self.chosen);
         let older = self.older.iter().copied();
-        let last = older.filter(|file| until.is_none_or(|until| written(file) <= until));
-        let last = last.max_by_key(|file| written(file));
-        let too_late = until.is_some_and(|until| chosen - until > SKEW);
-        let later = last.filter(|last| too_late || written(last) - chosen > SKEW);
+        let last = older.filter(|file| until.is_none_or(|until| modified(file) <= until));
+        let last = last.max_by_key(|file| modified(file));
+        let is_chosen_too_late = until.is_some_and(|until| chosen_modified - until > SKEW);
+        let later =
+            last.filter(|last| is_chosen_too_late || modified(last) - chosen_modified > SKEW);
 
         // For `latest~N`, the newer files decide the position as well.
         let mut newer = self.newer.iter().copied().filter(|_| until.is_none());
-        later.or_else(|| newer.find(|file| chosen - written(file) > SKEW))
+        later.or_else(|| newer.find(|file| chosen_modified - modified(file) > SKEW))
     }
 
+    /// Returns the file that the order of the timestamps in the names would select instead.
     fn rival_by_name_order(&self, until: Option<DateTime<Utc>>) -> Option<&'a DatedFile> {
         let mut older = self.older.iter().copied();
         let mut newer = self.newer.iter().copied().filter(|_| until.is_none());
@@ -122,44 +133,55 @@ impl<'a> Choice<'a> {
             .or_else(|| newer.find(|file| may_be_named_later(self.chosen, file, None)))
     }
 
+    /// Returns the file that `until` would select if the names were in a zone other than UTC.
     fn rival_in_another_zone(&self, until: DateTime<Utc>) -> Option<&'a DatedFile> {
-        let stamp = self.chosen.stamp().filter(|_| self.zone_is_assumed)?;
+        let stamp = self.chosen.stamp().filter(|_| self.is_zone_assumed)?;
         let day = TimeDelta::days((stamp.precision == Precision::Day).into());
-        let older = self.older.first().filter(|_| stamp.time + day + MAX_WEST > until);
-        let newer = self.newer.last().filter(
-            |file| matches!(file.named, NamedTime::AssumedUtc(time) if time - MAX_EAST <= until),
-        );
+        let older = self.older.first().filter(|_| stamp.time + day + MAX_BEHIND_UTC > until);
+        let newer = self.newer.last().filter(|file| match file.named {
+            NamedTime::AssumedUtc(time) => time - MAX_AHEAD_OF_UTC <= until,
+            _ => false,
+        });
         older.or(newer).copied()
     }
 
+    /// Returns the file that `until` would select if the times in the names were read as UTC.
     fn rival_by_name_time(&self, until: DateTime<Utc>) -> Option<(Evidence, &'a DatedFile)> {
-        let newer = self.newer.iter().find(|file| clock_time(file).is_some_and(|at| at <= until));
-        let too_late = clock_time(self.chosen).is_some_and(|at| at - until > SKEW);
-        let rival = *newer.or(self.older.first().filter(|_| too_late))?;
+        let newer =
+            self.newer.iter().find(|file| clock_time(file).is_some_and(|time| time <= until));
+        let is_chosen_too_late = clock_time(self.chosen).is_some_and(|time| time - until > SKEW);
+        let rival = *newer.or(self.older.first().filter(|_| is_chosen_too_late))?;
 
         let offset = |file: &DatedFile| Some(file.listed.modified - clock_time(file)?);
         let offsets = offset(rival).zip(offset(self.chosen));
-        let is_local = self.chosen.named == NamedTime::FitsObject
+        let is_local = self.chosen.named == NamedTime::MatchesModifiedTime
             && offsets.is_some_and(|(rival, chosen)| (rival - chosen).abs() <= SKEW);
         Some((if is_local { Evidence::LocalNames } else { Evidence::Names }, rival))
     }
 }
 
-/// The time in the name of a file, if the name has a time of day.
+/// Returns the time in a file's name, or `None` unless the name includes a time of day.
 fn clock_time(file: &DatedFile) -> Option<DateTime<Utc>> {
     file.stamp().filter(|stamp| stamp.precision != Precision::Day).map(|stamp| stamp.time)
 }
 
-/// Whether some reading puts the name of `file` after that of `other`, and not after `until`.
-/// Names of different series may be in different zones, and are not compared.
+/// Returns `true` if any interpretation of the names dates `file` after `other` and no later than
+/// `until`.
+///
+/// Names from different series are not compared, because they may use different time zones.
 fn may_be_named_later(file: &DatedFile, other: &DatedFile, until: Option<DateTime<Utc>>) -> bool {
-    let comparable = file.series.is_none() || other.series.is_none() || file.series == other.series;
+    let is_comparable =
+        file.series.is_none() || other.series.is_none() || file.series == other.series;
     let both_ambiguous = file.stamps.len() > 1 && other.stamps.len() > 1;
-    let mut readings = file.stamps.iter().filter(|own| until.is_none_or(|until| own.time <= until));
-    comparable
-        && readings.any(|own| {
+    let mut stamps =
+        file.stamps.iter().filter(|stamp| until.is_none_or(|until| stamp.time <= until));
+    is_comparable
+        && stamps.any(|stamp| {
             let mut others = other.stamps.iter();
-            others.any(|its| own.time > its.time && (!both_ambiguous || own.layout == its.layout))
+            others.any(|other_stamp| {
+                stamp.time > other_stamp.time
+                    && (!both_ambiguous || stamp.layout == other_stamp.layout)
+            })
         })
 }
 
@@ -192,14 +214,15 @@ mod tests {
             ([(local_early, 50), (local_late, 50)], Some(30), None),
         ];
         for (files, until, expected) in cases {
-            let (all, until) = (dated(&files, 100), until.map(hour));
+            let dated_files = dated(&files, 100);
+            let until = until.map(hour);
             let is_newer =
                 |file: &&DatedFile| until.is_some() && file.listed_time(hour(100)) > until;
-            let (newer, mut older): (Vec<_>, Vec<_>) = all.iter().partition(is_newer);
+            let (newer, mut older): (Vec<_>, Vec<_>) = dated_files.iter().partition(is_newer);
             let chosen = older.remove(0);
-            let zone_is_assumed = matches!(chosen.named, NamedTime::AssumedUtc(_));
-            let found = Choice { newer, chosen, older, zone_is_assumed }.conflict(until);
-            assert_eq!(found.map(|(evidence, _)| evidence), expected, "{files:?} at {until:?}");
+            let is_zone_assumed = matches!(chosen.named, NamedTime::AssumedUtc(_));
+            let conflict = FileChoice { newer, chosen, older, is_zone_assumed }.conflict(until);
+            assert_eq!(conflict.map(|(evidence, _)| evidence), expected, "{files:?} at {until:?}");
         }
     }
 }

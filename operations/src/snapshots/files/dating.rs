@@ -1,7 +1,9 @@
-//! Decides when each file of a cluster was taken, from its name and its modification time. Pure.
+//! Determines when each file of a cluster was taken, from its name and its modification time. Does
+//! no I/O.
 //!
-//! Neither is enough alone. A name may have several readings and often has no time zone; a copy or
-//! an upload changes the modification time. Files that are named alike settle both questions.
+//! Neither source is enough alone. The timestamp in a name can be ambiguous and often has no time
+//! zone, while copying or uploading a file changes its modification time. Comparing files with
+//! similar names resolves both problems.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,38 +14,40 @@ use etcdr_repository::unpack::{Head, ListedFile};
 use etcdr_schemas::report::TimeSource;
 
 use super::names;
-use super::stamps::{self, Layout, Precision, Stamp};
+use super::stamps::{self, Layout, Precision, Timestamp};
 use crate::backup::import::TakenAt;
 
-/// The furthest that a local clock is ahead of UTC.
-pub(super) const MAX_EAST: TimeDelta = TimeDelta::hours(14);
-/// The furthest that a local clock is behind UTC.
-pub(super) const MAX_WEST: TimeDelta = TimeDelta::hours(12);
-/// The longest time between naming a snapshot and writing its last byte.
+/// The largest amount by which a local time can be ahead of UTC.
+pub(super) const MAX_AHEAD_OF_UTC: TimeDelta = TimeDelta::hours(14);
+/// The largest amount by which a local time can be behind UTC.
+pub(super) const MAX_BEHIND_UTC: TimeDelta = TimeDelta::hours(12);
+/// The maximum time between naming a snapshot and writing its last byte.
 const MAX_SAVE_TIME: TimeDelta = TimeDelta::hours(1);
 /// Every UTC offset is a multiple of this many seconds.
-const ZONE_STEP: i64 = 15 * 60;
+const UTC_OFFSET_STEP_SECONDS: i64 = 15 * 60;
 
-/// A listed file, with the time that its name gives.
+/// A listed file, with the timestamps parsed from its name.
 #[derive(Debug, Clone)]
 pub(super) struct DatedFile {
     pub(super) listed: ListedFile,
-    /// The readings of its name: one, unless the name has no timestamp or is ambiguous.
-    pub(super) stamps: Vec<Stamp>,
-    /// See [`names::series`]. `None` without exactly one reading.
+    /// The possible interpretations of the timestamp in the name. There is exactly one unless the
+    /// timestamp is missing or ambiguous.
+    pub(super) stamps: Vec<Timestamp>,
+    /// The key from [`names::series_key`], or `None` unless there is exactly one timestamp.
     pub(super) series: Option<String>,
     pub(super) named: NamedTime,
 }
 
-/// The outcome of comparing a name with the modification time.
+/// The result of comparing the timestamp in a file's name with its modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NamedTime {
-    /// The name has a zone, or modification times show which zone it is in.
+    /// The name has a time zone, or the modification times reveal it.
     Known(DateTime<Utc>),
     /// The name has no zone and the file is a later copy, so UTC is assumed.
     AssumedUtc(DateTime<Utc>),
-    /// The name is a local time or a date that fits the modification time, which is more exact.
-    FitsObject,
+    /// The name has a local time or a date that is consistent with the modification time, which is
+    /// more precise.
+    MatchesModifiedTime,
     /// The name has no timestamp, is ambiguous, or is later than the modification time.
     Unusable,
 }
@@ -52,11 +56,11 @@ pub(super) enum NamedTime {
 pub(super) fn date_files(files: Vec<ListedFile>, now: DateTime<Utc>) -> Vec<DatedFile> {
     let undated = |listed: ListedFile| {
         let mut stamps = stamps::parse(&listed.name);
-        stamps.retain(|stamp| stamp.time <= now + MAX_EAST);
+        stamps.retain(|stamp| stamp.time <= now + MAX_AHEAD_OF_UTC);
         DatedFile { listed, stamps, series: None, named: NamedTime::Unusable }
     };
     let mut files: Vec<_> = files.into_iter().map(undated).collect();
-    choose_readings(&mut files, now);
+    resolve_ambiguous_stamps(&mut files, now);
 
     files.sort_by(|a, b| a.series.cmp(&b.series).then(b.name_order().cmp(&a.name_order())));
     for series in files.chunk_by_mut(|a, b| a.series == b.series) {
@@ -67,48 +71,54 @@ pub(super) fn date_files(files: Vec<ListedFile>, now: DateTime<Utc>) -> Vec<Date
     files
 }
 
-/// One job writes one layout. It is the layout that is possible for most of the files with the same
-/// shape of name, and then the one that most modification times confirm.
-fn choose_readings(files: &mut [DatedFile], now: DateTime<Utc>) {
+/// Resolves ambiguous timestamps and assigns each file to a series.
+///
+/// A backup job uses a single date layout. Among files with the same name pattern, the layout that
+/// is possible for the most files wins. Ties go to the layout that the most modification times
+/// confirm.
+fn resolve_ambiguous_stamps(files: &mut [DatedFile], now: DateTime<Utc>) {
     let mut votes: BTreeMap<(String, Layout), (u64, u64)> = BTreeMap::new();
     for file in files.iter() {
-        let written = file.written(now).unwrap_or(now);
+        let modified = file.plausible_modified_time(now).unwrap_or(now);
         for stamp in &file.stamps {
-            let key = (names::shape(&file.listed.name), stamp.layout);
+            let key = (names::pattern(&file.listed.name), stamp.layout);
             let (possible, confirmed) = votes.entry(key).or_default();
-            *possible += u64::from(stamp.time <= written + MAX_EAST + SKEW);
-            *confirmed += u64::from(fits_a_zone(stamp, written));
+            *possible += u64::from(stamp.time <= modified + MAX_AHEAD_OF_UTC + SKEW);
+            *confirmed += u64::from(fits_any_zone(stamp, modified));
         }
     }
 
     for file in files {
         if file.stamps.len() > 1 {
-            let shape = names::shape(&file.listed.name);
-            let score = |stamp: &Stamp| votes.get(&(shape.clone(), stamp.layout)).copied();
+            let pattern = names::pattern(&file.listed.name);
+            let score = |stamp: &Timestamp| votes.get(&(pattern.clone(), stamp.layout)).copied();
             let best = file.stamps.iter().map(score).max();
             file.stamps.retain(|stamp| Some(score(stamp)) == best);
             file.stamps.dedup_by_key(|stamp| stamp.time);
         }
-        file.series = file.stamp().map(|stamp| names::series(&file.listed.name, &stamp.span));
+        file.series = file.stamp().map(|stamp| names::series_key(&file.listed.name, &stamp.span));
     }
 }
 
-/// Whether a file was written at the time in its name, in some time zone.
-fn fits_a_zone(stamp: &Stamp, written: DateTime<Utc>) -> bool {
-    let length = if stamp.precision == Precision::Day { TimeDelta::days(1) } else { MAX_SAVE_TIME };
-    (-MAX_EAST - SKEW..=MAX_WEST + length).contains(&(written - stamp.time))
+/// Returns `true` if some time zone makes `stamp` consistent with the modification time.
+fn fits_any_zone(stamp: &Timestamp, modified: DateTime<Utc>) -> bool {
+    let max_delay =
+        if stamp.precision == Precision::Day { TimeDelta::days(1) } else { MAX_SAVE_TIME };
+    (-MAX_AHEAD_OF_UTC - SKEW..=MAX_BEHIND_UTC + max_delay).contains(&(modified - stamp.time))
 }
 
-/// The file that follows another one in its series.
+/// The times of the next newer file in a series.
 #[derive(Clone, Copy)]
 struct Successor {
+    /// The time in the file's name.
     named: DateTime<Utc>,
+    /// The time at which the file was taken.
     taken: DateTime<Utc>,
-    /// What is added to the times in the names to get UTC, if that is known.
+    /// The offset to add to the times in the names to get UTC, if known.
     offset: Option<TimeDelta>,
 }
 
-/// Dates a series whose latest name comes first.
+/// Dates the files of one series, which must be sorted newest first by name.
 fn date_series(files: &mut [DatedFile], now: DateTime<Utc>) {
     let mut successor: Option<Successor> = None;
     let mut rest = files;
@@ -125,16 +135,16 @@ fn date_series(files: &mut [DatedFile], now: DateTime<Utc>) {
     }
 }
 
-/// Returns the time of one file, and the offset of its name if that is known.
+/// Returns the time of one file and, if known, the offset that converts its name to UTC.
 fn date_file(
     file: &DatedFile,
-    stamp: &Stamp,
+    stamp: &Timestamp,
     predecessor: Option<&DatedFile>,
     successor: Option<Successor>,
     now: DateTime<Utc>,
 ) -> (NamedTime, Option<TimeDelta>) {
-    // No snapshot is taken after its file was written.
-    let latest = file.written(now).unwrap_or(now) + SKEW;
+    // A snapshot cannot have been taken after its file was written.
+    let latest = file.plausible_modified_time(now).unwrap_or(now) + SKEW;
     let if_possible = |time: DateTime<Utc>, named: fn(DateTime<Utc>) -> NamedTime| {
         if time <= latest { named(time) } else { NamedTime::Unusable }
     };
@@ -142,21 +152,24 @@ fn date_file(
         return (if_possible(stamp.time, NamedTime::Known), None);
     }
 
-    if let Some(written) = file.written(now).filter(|written| fits_a_zone(stamp, *written)) {
-        let steps = (written + SKEW - stamp.time).num_seconds().div_euclid(ZONE_STEP);
-        let in_order =
-            successor.is_none_or(|next| written + least_gap(stamp.time, next.named) <= next.taken);
+    if let Some(modified) =
+        file.plausible_modified_time(now).filter(|modified| fits_any_zone(stamp, *modified))
+    {
+        let steps =
+            (modified + SKEW - stamp.time).num_seconds().div_euclid(UTC_OFFSET_STEP_SECONDS);
+        let in_order = successor
+            .is_none_or(|next| modified + min_write_gap(stamp.time, next.named) <= next.taken);
         let copied_together = predecessor.is_some_and(|before| {
-            let gap = before.stamp().map(|earlier| least_gap(earlier.time, stamp.time));
-            Some((written - before.listed.modified).abs()) < gap
+            let gap = before.stamp().map(|earlier| min_write_gap(earlier.time, stamp.time));
+            Some((modified - before.listed.modified).abs()) < gap
         });
         // A name that is ahead of the modification time is local, even if the file is a copy.
         if in_order && (!copied_together || steps <= 0) {
-            let offset = TimeDelta::seconds(steps * ZONE_STEP);
+            let offset = TimeDelta::seconds(steps * UTC_OFFSET_STEP_SECONDS);
             return match stamp.precision {
-                Precision::Day => (NamedTime::FitsObject, None),
+                Precision::Day => (NamedTime::MatchesModifiedTime, None),
                 _ if steps == 0 => (NamedTime::Known(stamp.time), Some(offset)),
-                _ => (NamedTime::FitsObject, Some(offset)),
+                _ => (NamedTime::MatchesModifiedTime, Some(offset)),
             };
         }
     }
@@ -167,58 +180,61 @@ fn date_file(
     }
 }
 
-/// The least time between writing two files with these names, unless they were copied together.
-fn least_gap(earlier: DateTime<Utc>, later: DateTime<Utc>) -> TimeDelta {
+/// Returns the minimum expected gap between the modification times of two files with these name
+/// timestamps. A smaller gap means that they were copied together.
+fn min_write_gap(earlier: DateTime<Utc>, later: DateTime<Utc>) -> TimeDelta {
     ((later - earlier) / 2).min(SKEW)
 }
 
 impl DatedFile {
-    /// When the file was taken, and the source of that time.
-    pub(super) fn taken(
+    /// Returns the time at which the snapshot was taken, and the source of that time.
+    pub(super) fn taken_at(
         &self,
         head: &Head,
         now: DateTime<Utc>,
     ) -> Option<(DateTime<Utc>, TimeSource)> {
-        let written = self.written(now);
-        let latest = written.unwrap_or(now) + SKEW;
-        // A zip's local time only helps if no zone explains the modification time.
-        let is_copy = |local: &DateTime<Utc>| latest - *local > MAX_WEST + MAX_SAVE_TIME;
+        let modified = self.plausible_modified_time(now);
+        let latest = modified.unwrap_or(now) + SKEW;
+        // Use a zip entry's local time only if no time zone explains the modification time.
+        let is_copy = |local: &DateTime<Utc>| latest - *local > MAX_BEHIND_UTC + MAX_SAVE_TIME;
         let local = head.local_time.map(|time| time.and_utc()).filter(is_copy);
         let recorded =
             head.time.or(local).filter(|time| is_plausible(*time, now) && *time <= latest);
-        let from_object = written.map(|time| (time, TimeSource::Object));
+        let from_object = modified.map(|time| (time, TimeSource::Object));
 
         match self.named {
             NamedTime::Known(time) => Some((time, TimeSource::Name)),
             NamedTime::AssumedUtc(time) => {
                 let shows_zone = |recorded: &DateTime<Utc>| {
                     let is_utc = (-SKEW..SKEW * 2).contains(&(*recorded - time));
-                    !is_utc && self.stamp().is_some_and(|stamp| fits_a_zone(stamp, *recorded))
+                    !is_utc && self.stamp().is_some_and(|stamp| fits_any_zone(stamp, *recorded))
                 };
                 let recorded = recorded.filter(shows_zone);
-                Some(recorded.map_or((time, TimeSource::Name), |at| (at, TimeSource::Metadata)))
+                Some(recorded.map_or((time, TimeSource::Name), |time| (time, TimeSource::Metadata)))
             }
-            NamedTime::FitsObject => from_object,
-            NamedTime::Unusable => recorded.map(|at| (at, TimeSource::Metadata)).or(from_object),
+            NamedTime::MatchesModifiedTime => from_object,
+            NamedTime::Unusable => {
+                recorded.map(|time| (time, TimeSource::Metadata)).or(from_object)
+            }
         }
     }
 
-    /// When the file was taken, as far as the listing shows.
+    /// Returns the time at which the snapshot was taken, without using the file's header.
     pub(super) fn listed_time(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        self.taken(&Head::default(), now).map(|(time, _)| time)
+        self.taken_at(&Head::default(), now).map(|(time, _)| time)
     }
 
-    /// The reading of its name, if there is exactly one.
-    pub(super) fn stamp(&self) -> Option<&Stamp> {
+    /// Returns the timestamp in the name, or `None` if it is missing or ambiguous.
+    pub(super) fn stamp(&self) -> Option<&Timestamp> {
         self.stamps.first().filter(|_| self.stamps.len() == 1)
     }
 
-    /// Orders files by the times in their names, and then by their modification times.
+    /// Returns a sort key: the time in the name, followed by the modification time.
     pub(super) fn name_order(&self) -> (Option<DateTime<Utc>>, DateTime<Utc>) {
         (self.stamp().map(|stamp| stamp.time), self.listed.modified)
     }
 
-    fn written(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
+    fn plausible_modified_time(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         Some(self.listed.modified).filter(|time| is_plausible(*time, now))
     }
 }
@@ -231,7 +247,7 @@ fn is_plausible(time: DateTime<Utc>, now: DateTime<Utc>) -> bool {
 pub(super) mod tests {
     use super::*;
 
-    /// Hours after 2024-04-19T00:00:00Z.
+    /// Returns the time that is `hour` hours after 2024-04-19T00:00:00Z.
     pub(in crate::snapshots::files) fn hour(hour: i64) -> DateTime<Utc> {
         DateTime::from_timestamp(1_713_484_800 + hour * 3600, 0).unwrap()
     }
@@ -274,15 +290,16 @@ pub(super) mod tests {
         ];
         for (case, files) in cases {
             let listed: Vec<_> = files.iter().rev().map(|file| (file.0, file.1)).collect();
-            let found = dated(&listed, 100);
-            let found = found.iter().map(|file| (&*file.listed.name, file.listed_time(hour(100))));
+            let actual = dated(&listed, 100);
+            let actual =
+                actual.iter().map(|file| (&*file.listed.name, file.listed_time(hour(100))));
             let expected = files.iter().map(|file| (file.0, Some(hour(file.2))));
-            assert_eq!(found.collect::<Vec<_>>(), expected.collect::<Vec<_>>(), "{case}");
+            assert_eq!(actual.collect::<Vec<_>>(), expected.collect::<Vec<_>>(), "{case}");
         }
     }
 
     #[test]
-    fn the_header_of_an_archive_counts_where_the_name_is_not_enough() {
+    fn archive_header_is_used_when_name_is_insufficient() {
         use TimeSource::{Metadata, Name, Object};
         // The name, the header's UTC time, its local time, the modification time, and the result.
         for (name, utc, local, written, expected) in [
@@ -296,10 +313,10 @@ pub(super) mod tests {
             ("a.zip", None, Some(1), 50, Some((1, Metadata))),
             ("2099-01-01.db", None, None, 200, None),
         ] {
-            let local_time = local.map(|at| hour(at).naive_utc());
+            let local_time = local.map(|hours| hour(hours).naive_utc());
             let head = Head { time: utc.map(hour), local_time, ..Head::default() };
-            let taken = dated(&[(name, written)], 100)[0].taken(&head, hour(100));
-            assert_eq!(taken, expected.map(|(at, source)| (hour(at), source)), "{name}");
+            let taken = dated(&[(name, written)], 100)[0].taken_at(&head, hour(100));
+            assert_eq!(taken, expected.map(|(hours, source)| (hour(hours), source)), "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes a plain local file of a listed one: downloaded, decrypted and unpacked, within bounds.
+//! Downloads, decrypts and unpacks an external snapshot into a plain local file of bounded size.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -13,62 +13,66 @@ use etcdr_schemas::report::{FileState, VerifyReport};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, HasNotices as _, Notice, Progress};
 use futures_util::StreamExt as _;
 
-use super::identify::state_of_short;
+use super::identify::classify_truncated;
 use super::{ClusterFiles, Error, FileRepository, FoundFile, MAX_FILES, RECENT};
 use crate::setup::settings::Settings;
 use crate::snapshots::verify;
 use crate::support::stop::StopFlag;
 
-/// Fetches files.
+/// Downloads and unpacks external snapshots.
 #[derive(Clone, Copy)]
 pub struct Fetcher<'a> {
-    /// Where they are.
+    /// The repository that contains the files.
     pub repository: &'a FileRepository,
-    /// Their identities are read for an encrypted file only.
+    /// The settings that provide the decryption keys, which are loaded only for an encrypted file.
     pub settings: &'a Settings,
-    /// The folder for temporary files. They have no names, and go with the process.
+    /// The directory for temporary files. They are unnamed and disappear when the process exits.
     pub scratch: &'a Path,
-    /// Shows a download.
+    /// The receiver of download progress.
     pub progress: &'a Arc<dyn Progress>,
 }
 
-/// A plain snapshot or database on this machine. Its digest is not checked yet.
+/// An external snapshot as a plain local snapshot file or database. Its checksum has not been
+/// verified yet.
 #[derive(Debug)]
 pub struct FetchedFile {
-    /// What it was made of.
+    /// The original file in the repository.
     pub file: FoundFile,
-    /// The warnings about its choice, such as newer files that were skipped.
+    /// The warnings about the choice of this file, such as newer files that were skipped.
     pub passed_over: Vec<String>,
-    /// The notes about its choice.
+    /// The notes about the choice of this file.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// Absent for a plain file on a disk, which is read where it is.
+    /// The temporary copy, or `None` for a plain local file, which is read in place.
     temporary: Option<OutFile>,
 }
 
 etcdr_schemas::has_notices!(FetchedFile { passed_over: Warning, notes: Note });
 
 impl FetchedFile {
-    /// Where its bytes can be read as long as this exists.
+    /// Returns the path of the plain file, which is valid as long as this value exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         let temporary = self.temporary.as_ref().map(OutFile::now_at);
         temporary.or_else(|| self.file.dated.listed.path.clone()).unwrap_or_default()
     }
 
-    /// Verifies it, from level `content` on.
+    /// Verifies the file from level `content` up.
     ///
     /// # Errors
-    /// When the check could not be made. Damage is a finding.
+    /// Fails if the check cannot run. Corruption is a finding in the report.
     pub async fn verify(
         &self,
         options: impl Into<verify::VerifyOptions>,
         progress: &Arc<dyn Progress>,
     ) -> Result<VerifyReport, Error> {
-        let (path, name, stop) = (self.path(), &self.file.facts.name, StopOnDrop::default());
+        let path = self.path();
+        let name = &self.file.facts.name;
+        let stop = StopOnDrop::default();
         let chunks = stop.0.guard(unpack::open(&path)?);
         let mut report = verify::file(&path, chunks, options, progress).await?;
+
         for finding in &mut report.findings {
             finding.place = if finding.place == report.subject {
                 name.clone()
@@ -81,51 +85,60 @@ impl FetchedFile {
 }
 
 impl Fetcher<'_> {
-    /// Fetches the file of a cluster that a name means.
+    /// Fetches the file of `cluster` that `name` refers to.
     ///
     /// # Errors
-    /// As [`ClusterFiles::find`] and [`Fetcher::fetch`].
+    /// Fails in the same cases as [`ClusterFiles::find`] and [`Fetcher::fetch`].
     pub async fn fetch_by_name(
         &self,
         cluster: &ClusterName,
         name: &SnapshotName,
     ) -> Result<FetchedFile, Error> {
-        let enough = if name.is_latest() { RECENT } else { MAX_FILES };
-        self.among(&mut self.repository.look(cluster, enough).await?, name).await
+        let min_complete = if name.is_latest() { RECENT } else { MAX_FILES };
+        self.among(&mut self.repository.look(cluster, min_complete).await?, name).await
     }
 
-    /// The same among files that were looked at. Those that turn out not to be complete are marked.
+    /// Fetches the file that `name` refers to among `cluster_files`. A file that turns out to be
+    /// incomplete is marked, and the name is resolved again.
     pub(crate) async fn among(
         &self,
-        all: &mut ClusterFiles,
+        cluster_files: &mut ClusterFiles,
         name: &SnapshotName,
     ) -> Result<FetchedFile, Error> {
         if name.before_latest() > 0 {
-            // `latest~1` must be the one before what `latest` gives.
-            self.mark_incomplete(all).await;
+            // `latest~1` must be the file before the one that `latest` resolves to.
+            self.mark_incomplete(cluster_files).await;
         }
+
         loop {
-            let file = all.find(name)?.clone();
+            let file = cluster_files.find(name)?.clone();
             file.check()?;
             match self.fetch(&file).await {
                 Err(Error::UnusableFile {
                     state: state @ FileState::Incomplete, reason, ..
                 }) => {
-                    let same = all.files.iter_mut().filter(|one| one.facts.id == file.facts.id);
-                    same.for_each(|one| one.mark(state, reason.clone()));
+                    let entries = cluster_files
+                        .files
+                        .iter_mut()
+                        .filter(|entry| entry.facts.id == file.facts.id);
+                    entries.for_each(|entry| entry.mark(state, reason.clone()));
                 }
-                fetched => return Ok(fetched?.with_notices(all.choice_notices(name, &file))),
+                fetched => {
+                    return Ok(fetched?.with_notices(cluster_files.choice_notices(name, &file)));
+                }
             }
         }
     }
 
-    /// Marks packed files on a disk that are being written: only their ends tell. In a bucket an
-    /// object appears when it is whole.
-    pub async fn mark_incomplete(&self, all: &mut ClusterFiles) {
-        for file in &mut all.files {
-            let young =
-                state_of_short(&file.dated.listed, self.repository.now) == FileState::Incomplete;
-            if !young || file.dated.listed.path.is_none() {
+    /// Marks the newest local files as incomplete if they are still being written.
+    ///
+    /// For a compressed file, this requires reading it to the end. Objects in a bucket need no
+    /// check, because they appear only once they are complete.
+    pub async fn mark_incomplete(&self, cluster_files: &mut ClusterFiles) {
+        for file in &mut cluster_files.files {
+            let is_recently_modified = classify_truncated(&file.dated.listed, self.repository.now)
+                == FileState::Incomplete;
+            if !is_recently_modified || file.dated.listed.path.is_none() {
                 break;
             }
             match self.fetch(file).await {
@@ -135,22 +148,23 @@ impl Fetcher<'_> {
         }
     }
 
-    /// Fetches a file.
+    /// Downloads and unpacks `file`, unless it is already a plain local file.
     ///
     /// # Errors
-    /// [`Error::UnusableFile`] and [`Error::LockedFile`]; when the store does not answer, or the
-    /// disk is full.
+    /// Returns [`Error::UnusableFile`] if the file is incomplete, corrupt or unreadable, and
+    /// [`Error::LockedFile`] if it cannot be decrypted. Also fails if the storage backend is
+    /// unreachable or the disk is full.
     pub async fn fetch(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
         file.check()?;
-        let fetched = self.plain(file).await;
+        let fetched = self.fetch_plain(file).await;
         if self.repository.folder.has_changed(&file.dated.listed).await {
             let reason = "it changed or was deleted during the download".to_owned();
             return Err(file.unusable(FileState::Incomplete, reason));
         }
-        fetched.map_err(|error| self.blame(file, error))
+        fetched.map_err(|error| self.attribute_error(file, error))
     }
 
-    async fn plain(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
+    async fn fetch_plain(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
         let temporary = match file.dated.listed.path {
             Some(_) => None,
             None => Some(self.download(file).await?),
@@ -162,53 +176,62 @@ impl Fetcher<'_> {
             notices: Vec::new(),
             temporary,
         };
-        let (out, settings) = (self.temporary(file, "plain"), self.settings.clone());
+
+        let out = self.create_temporary(file, "plain");
+        let settings = self.settings.clone();
         let stop = StopOnDrop::default();
         let flag = stop.0.clone();
-        blocking(move || {
+        run_blocking(move || {
             let path = stored.path();
             if unpack::is_plain(&path)? {
                 return Ok(stored);
             }
-            let read = || settings.identities();
-            let identities = unpack::identities_for(&path, read)?;
-            Ok(FetchedFile { temporary: Some(unpack(&path, &identities, out?, &flag)?), ..stored })
+            let load_identities = || settings.identities();
+            let identities = unpack::identities_for(&path, load_identities)?;
+            Ok(FetchedFile {
+                temporary: Some(unpack_into(&path, &identities, out?, &flag)?),
+                ..stored
+            })
         })
         .await
     }
 
     async fn download(&self, file: &FoundFile) -> Result<OutFile, Error> {
-        let mut out = self.temporary(file, "stored")?;
+        let mut out = self.create_temporary(file, "stored")?;
         let mut chunks = self.repository.folder.download(&file.dated.listed).await?;
         self.progress.begin("downloading", Some(file.dated.listed.size));
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk?;
             self.progress.advance(chunk.len() as u64);
-            out = blocking(move || out.write_all(&chunk).map(|()| out).map_err(cause)).await?;
+            out =
+                run_blocking(move || out.write_all(&chunk).map(|()| out).map_err(unwrap_io_error))
+                    .await?;
         }
         self.progress.end();
         Ok(out)
     }
 
-    fn temporary(&self, file: &FoundFile, what: &str) -> Result<OutFile, EngineError> {
-        OutFile::create(&self.scratch.join(format!("etcdr-{}-{what}", file.facts.id)))
+    fn create_temporary(&self, file: &FoundFile, suffix: &str) -> Result<OutFile, EngineError> {
+        OutFile::create(&self.scratch.join(format!("etcdr-{}-{suffix}", file.facts.id)))
     }
 
-    /// Says what is the fault of the file under its own name, and not that of a temporary one.
-    fn blame(&self, file: &FoundFile, error: Error) -> Error {
+    /// Rewrites an error that `file` caused, so that it names the original file instead of a
+    /// temporary one.
+    fn attribute_error(&self, file: &FoundFile, error: Error) -> Error {
         use RepositoryError::{Archive, Damaged, NoIdentity, WrongIdentity};
-        let ends_early = match &error {
+        let is_truncated = match &error {
             Error::Repository(error) => unpack::ends_early(error),
             Error::Engine(EngineError::Length { expected, actual }) => actual < expected,
             _ => false,
         };
-        let state = state_of_short(&file.dated.listed, self.repository.now);
+
+        let state = classify_truncated(&file.dated.listed, self.repository.now);
         match error {
-            // To age, a chunk that is cut looks like one that was changed.
+            // age cannot distinguish a truncated chunk from a modified one.
             Error::Repository(Damaged { reason, .. }) if file.facts.form == "age" => {
                 file.unusable(state, reason)
             }
-            _ if ends_early => file
+            _ if is_truncated => file
                 .unusable(state, format!("it is truncated after {} bytes", file.dated.listed.size)),
             Error::Repository(NoIdentity { .. } | WrongIdentity { .. }) => {
                 Error::LockedFile(file.facts.name.clone())
@@ -225,8 +248,9 @@ impl Fetcher<'_> {
     }
 }
 
-/// The engine watches the bytes: it stops at what is no database, or is much longer than one.
-fn unpack(
+/// Decrypts and decompresses `path` into `out`. Fails early if the data is not a database or is
+/// much longer than its database.
+fn unpack_into(
     path: &Path,
     identities: &Identities,
     mut out: OutFile,
@@ -235,27 +259,28 @@ fn unpack(
     let chunks = stop.guard(unpack::open_with(path, identities)?);
     let written = chunks.map(|chunk| chunk.and_then(|bytes| out.write_all(&bytes).map(|()| bytes)));
     match as_snapshot_file(written, &mut |_| Ok(())) {
-        // Whoever uses it compares the digest; `inspect` and --skip-hash-check go on without.
+        // Callers verify the checksum, because `inspect` and --skip-hash-check tolerate a mismatch.
         Ok(_) | Err(EngineError::Digest { .. }) => Ok(out),
-        Err(EngineError::Source { source }) => Err(cause(source)),
+        Err(EngineError::Source { source }) => Err(unwrap_io_error(source)),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Our own error, where an error of I/O carries one.
-fn cause(error: std::io::Error) -> Error {
-    let of_engine = |error| uncarry(error).unwrap_or_else(|source| EngineError::Source { source });
-    uncarry(error).map_or_else(|error| Error::Engine(of_engine(error)), Error::Repository)
+/// Extracts the repository or engine error that an I/O error wraps, if there is one.
+fn unwrap_io_error(error: std::io::Error) -> Error {
+    let to_engine_error =
+        |error| uncarry(error).unwrap_or_else(|source| EngineError::Source { source });
+    uncarry(error).map_or_else(|error| Error::Engine(to_engine_error(error)), Error::Repository)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|stopped| RepositoryError::Worker(stopped.to_string()))?
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| RepositoryError::Worker(error.to_string()))?
 }
 
-/// Ends the work of a blocking thread when nobody waits for it any more.
+/// A guard that stops the work on a blocking thread when the future that awaits it is dropped.
 #[derive(Default)]
 struct StopOnDrop(StopFlag);
 

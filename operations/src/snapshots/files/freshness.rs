@@ -1,7 +1,8 @@
-//! Checks that new files hold new data: a job can upload the same old snapshot every night.
+//! Checks that new files contain new data, because a faulty job can upload the same old snapshot
+//! every night.
 //!
-//! A file's revision is only known once the file is unpacked, so the revisions that this machine
-//! has read are cached in its state directory. `status` then shows what a drill has read.
+//! Reading a file's revision requires unpacking the file, so this host caches the revisions in its
+//! state directory. `status` can then use the revisions that a drill has read.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -23,20 +24,23 @@ use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile, RECENT, names};
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
-/// Largest file or database that is read only to compare its revision, in bytes.
-const MAX_OPTIONAL_FILE: u64 = 128 << 20;
-/// Most bytes of such files that one command reads of one repository.
+/// The maximum size of a file or database that is fetched only to compare its revision.
+const MAX_OPTIONAL_FILE_BYTES: u64 = 128 << 20;
+/// The maximum number of bytes that one command fetches from one repository only to compare
+/// revisions.
 pub(crate) const MAX_OPTIONAL_BYTES: u64 = 512 << 20;
-/// Most files of one cluster whose revisions are cached.
-const MAX_CACHED: usize = 64;
-/// Kubernetes renews its leases every few seconds, and members do not lag this long.
-const MIN_INTERVAL: TimeDelta = TimeDelta::minutes(1);
+/// The maximum number of files per cluster whose revisions are cached.
+const MAX_CACHED_REVISIONS: usize = 64;
+/// The minimum time between two snapshots for their revisions to be expected to differ. Kubernetes
+/// renews its leases every few seconds, and members lag by less than this.
+const MIN_COMPARISON_INTERVAL: TimeDelta = TimeDelta::minutes(1);
 
-/// Limits the files that a check may fetch.
+/// The limit on the files that a freshness check may fetch.
 #[derive(Debug)]
 pub(crate) struct ReadBudget {
-    /// Files that are fetched whatever their size, and even if they are encrypted.
+    /// The remaining number of files that may be fetched regardless of size or encryption.
     required_files: AtomicU64,
+    /// The remaining number of bytes for further small, unencrypted files.
     optional_bytes: AtomicU64,
 }
 
@@ -48,18 +52,19 @@ impl ReadBudget {
         }
     }
 
-    fn spend_on(&self, FoundFile { facts, .. }: &FoundFile) -> bool {
-        let take = |left: &AtomicU64, amount| {
-            let rest = |left: u64| left.checked_sub(amount);
-            left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok()
+    /// Deducts a file from the budget, and returns `true` if the file may be fetched.
+    fn try_reserve(&self, FoundFile { facts, .. }: &FoundFile) -> bool {
+        let try_take = |remaining: &AtomicU64, amount| {
+            let subtract = |remaining: u64| remaining.checked_sub(amount);
+            remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
         };
         let size = facts.db_size.unwrap_or(0).max(facts.size);
-        let is_cheap = size <= MAX_OPTIONAL_FILE && !facts.form.contains("age");
-        take(&self.required_files, 1) || is_cheap && take(&self.optional_bytes, size)
+        let is_cheap = size <= MAX_OPTIONAL_FILE_BYTES && !facts.form.contains("age");
+        try_take(&self.required_files, 1) || is_cheap && try_take(&self.optional_bytes, size)
     }
 }
 
-/// What was read of one file.
+/// The cached revision of one file, and the metadata that identifies the file and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct FileRevision {
     name: String,
@@ -68,80 +73,87 @@ struct FileRevision {
     taken_at: DateTime<Utc>,
     revision: Revision,
     members: Vec<MemberId>,
-    /// Whether it has leases that a running Kubernetes cluster renews all the time.
+    /// Whether the snapshot has leases that a running Kubernetes cluster renews continuously.
     has_heartbeats: bool,
 }
 
-/// The freshness check of one cluster.
+/// A check that the recent files of one cluster contain new data.
 pub(crate) struct FreshnessCheck<'a> {
     fetcher: Fetcher<'a>,
     cache_file: Option<PathBuf>,
-    /// The last written first.
+    /// The cached revisions, most recently modified file first.
     cache: Vec<FileRevision>,
 }
 
 impl<'a> FreshnessCheck<'a> {
-    /// Loads the cached revisions of a cluster.
-    pub(crate) fn new(fetcher: Fetcher<'a>, all: &ClusterFiles) -> Self {
-        let folder = fetcher.settings.state().ok().flatten();
-        let cache_file =
-            folder.map(|folder| folder.file(&format!("revisions/{}.json", all.cluster)));
+    /// Creates a check, and loads the cached revisions of the cluster.
+    pub(crate) fn new(fetcher: Fetcher<'a>, cluster_files: &ClusterFiles) -> Self {
+        let state_dir = fetcher.settings.state().ok().flatten();
+        let cache_file = state_dir
+            .map(|state_dir| state_dir.file(&format!("revisions/{}.json", cluster_files.cluster)));
         let cache = cache_file.as_ref().and_then(|file| state::read(file).ok().flatten());
         Self { fetcher, cache_file, cache: cache.unwrap_or_default() }
     }
 
-    /// Caches the revision of a file that was fetched anyway.
+    /// Caches the revision of a file that has already been fetched.
     pub(crate) async fn record(&mut self, fetched: &FetchedFile) {
         if self.cached(&fetched.file).is_some() {
             return;
         }
-        let (path, file) = (fetched.path(), fetched.file.clone());
+
+        let path = fetched.path();
+        let file = fetched.file.clone();
         let read = tokio::task::spawn_blocking(move || read_revision(&path, &file)).await;
         self.cache.extend(read.ok().flatten());
         self.cache.sort_by_key(|entry| Reverse(entry.modified));
 
-        // The check goes on with entries that do not fit into the file.
-        let newest: Vec<_> = self.cache.iter().take(MAX_CACHED).collect();
+        // Only the cache file is limited. Older entries stay in memory for this check.
+        let newest: Vec<_> = self.cache.iter().take(MAX_CACHED_REVISIONS).collect();
         if let Some(Err(error)) = self.cache_file.as_ref().map(|file| state::write(file, &newest)) {
             tracing::debug!(%error, "cannot cache the revisions of the files");
         }
     }
 
-    /// Returns warnings for series that have stopped or hold old data, and notes for an idle
+    /// Returns warnings for series that have stopped or contain old data, and notes for an idle
     /// cluster and for revisions that could not be compared.
     pub(crate) async fn run(
         &mut self,
-        all: &ClusterFiles,
+        cluster_files: &ClusterFiles,
         max_age: TimeDelta,
         budget: &ReadBudget,
     ) -> Vec<Notice> {
-        let usable: Vec<_> =
-            all.files.iter().filter(|file| file.facts.state == FileState::Listed).collect();
-        let listed = usable.iter().map(|file| &file.dated).chain(&all.unexamined);
+        let usable: Vec<_> = cluster_files
+            .files
+            .iter()
+            .filter(|file| file.facts.state == FileState::Listed)
+            .collect();
+        let listed = usable.iter().map(|file| &file.dated).chain(&cluster_files.unexamined);
         let mut notices = stopped_series(listed, max_age, self.fetcher.repository.now);
 
         let Some(newest) = usable.first() else { return notices };
-        let mut seen = BTreeSet::new();
+        let mut seen_series = BTreeSet::new();
         for (position, file) in usable.iter().enumerate().take(RECENT) {
             let series = file.dated.series.as_deref();
             let is_active = newest.facts.id.time() - file.facts.id.time() <= max_age
                 && series.is_some_and(|series| !names::is_manual(series));
-            if !seen.insert(series) || position > 0 && !is_active {
+            if !seen_series.insert(series) || position > 0 && !is_active {
                 continue;
             }
+
             let older = usable.iter().copied().skip(position + 1);
             let mut earlier: Vec<_> =
                 older.clone().filter(|other| other.dated.series == file.dated.series).collect();
             if earlier.is_empty() && position == 0 {
                 earlier.extend(older);
             }
-            notices.extend(self.compare(file, &earlier, budget).await);
+            notices.extend(self.compare_revisions(file, &earlier, budget).await);
         }
         notices
     }
 
-    /// Compares a file with earlier ones, until one has another revision.
-    async fn compare(
+    /// Compares the revision of `file` with earlier files, up to the first one with a different
+    /// revision.
+    async fn compare_revisions(
         &mut self,
         file: &FoundFile,
         earlier: &[&FoundFile],
@@ -154,10 +166,11 @@ impl<'a> FreshnessCheck<'a> {
                 file.facts.name
             ))
         };
-        // Read even if it is the only file: a job may overwrite it every night.
-        let Some(newest) = self.read(file, budget).await else {
+        // Read the file even if it is the only one, because a job may overwrite it every night.
+        let Some(newest) = self.load_revision(file, budget).await else {
             return (!earlier.is_empty()).then(not_compared);
         };
+
         let is_overwritten =
             |entry: &&FileRevision| entry.name == newest.name && entry.modified < newest.modified;
         let mut history: Vec<_> = self.cache.iter().filter(is_overwritten).cloned().collect();
@@ -166,22 +179,30 @@ impl<'a> FreshnessCheck<'a> {
             if history.last().is_some_and(|last| last.revision != newest.revision) {
                 break;
             }
-            let Some(entry) = self.read(other, budget).await else {
-                return judge(&newest, &history).or_else(|| history.is_empty().then(not_compared));
+            let Some(entry) = self.load_revision(other, budget).await else {
+                return revision_notice(&newest, &history)
+                    .or_else(|| history.is_empty().then(not_compared));
             };
-            // Files of another series may be from another cluster, or from the same moment.
+            // A file from another series may be from another cluster, or taken at the same time.
             let same_series =
                 file.dated.series.is_some() && other.dated.series == file.dated.series;
             let same_cluster = entry.members.iter().any(|member| newest.members.contains(member));
-            if same_series || same_cluster && newest.taken_at - entry.taken_at >= MIN_INTERVAL {
+            if same_series
+                || same_cluster && newest.taken_at - entry.taken_at >= MIN_COMPARISON_INTERVAL
+            {
                 history.push(entry);
             }
         }
-        judge(&newest, &history)
+        revision_notice(&newest, &history)
     }
 
-    async fn read(&mut self, file: &FoundFile, budget: &ReadBudget) -> Option<FileRevision> {
-        if self.cached(file).is_none() && budget.spend_on(file) {
+    /// Returns the revision of a file from the cache, or fetches the file if the budget allows.
+    async fn load_revision(
+        &mut self,
+        file: &FoundFile,
+        budget: &ReadBudget,
+    ) -> Option<FileRevision> {
+        if self.cached(file).is_none() && budget.try_reserve(file) {
             match self.fetcher.fetch(file).await {
                 Ok(fetched) => self.record(&fetched).await,
                 Err(error) => tracing::debug!(%error, "cannot read the revision of a file"),
@@ -210,13 +231,14 @@ impl ClusterFiles {
     }
 }
 
-/// Returns `watch.files_target_age`.
+/// Returns the `watch.files_target_age` setting.
 pub(crate) fn target_age(settings: &Settings) -> TimeDelta {
     TimeDelta::from_std(settings.config.watch.files_target_age.0).unwrap_or(TimeDelta::MAX)
 }
 
-/// Judges a file by those before it, the newest first.
-fn judge(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
+/// Returns a notice if the revision of `newest` has decreased or stayed the same. `history` lists
+/// the earlier files, newest first.
+fn revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
     let FileRevision { name, revision, .. } = newest;
     let unchanged = history.iter().take_while(|earlier| earlier.revision == *revision);
     let before = history.get(unchanged.clone().count());
@@ -230,8 +252,9 @@ fn judge(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
         )));
     }
 
-    let first =
-        unchanged.last().filter(|first| newest.taken_at - first.taken_at >= MIN_INTERVAL)?;
+    let first = unchanged
+        .last()
+        .filter(|first| newest.taken_at - first.taken_at >= MIN_COMPARISON_INTERVAL)?;
     let since = first.taken_at.format("%Y-%m-%d %H:%M UTC");
     let fact =
         format!("{name} has revision {revision}, which has not changed since {since} or earlier");
@@ -252,8 +275,8 @@ fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
     let facts = facts::facts(&db).ok()?;
 
     let mut has_heartbeats = false;
-    let scanned = db.scan(&db.bucket(buckets::KEY).ok()??, &mut |_, row| {
-        has_heartbeats = mvcc::key_of(row).and_then(ObjectKey::parse).is_some_and(is_heartbeat);
+    let scanned = db.scan(&db.bucket(buckets::KEY).ok()??, &mut |_, record| {
+        has_heartbeats = mvcc::key_of(record).and_then(ObjectKey::parse).is_some_and(is_heartbeat);
         Ok(if has_heartbeats { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     });
     scanned.ok()?;
@@ -269,7 +292,7 @@ fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
     })
 }
 
-/// The leases of kubelets, of the control plane's leader elections, and of API servers.
+/// Returns `true` for the leases of kubelets, control plane leader elections and API servers.
 fn is_heartbeat(key: ObjectKey<'_>) -> bool {
     matches!(
         (key.resource, key.namespace),

@@ -1,4 +1,4 @@
-//! Decides from a listing and the first bytes of a file what it is. Pure.
+//! Identifies a file from its listing entry and its first bytes. Does no I/O.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::unpack::{Content, Head, ListedFile};
@@ -9,19 +9,22 @@ use etcdr_schemas::{Revision, SnapshotId};
 use super::dating::DatedFile;
 use super::names;
 
-/// For so long after its last byte, a file that ends early counts as still being written.
-const WRITING: TimeDelta = TimeDelta::minutes(10);
+/// The time after its last modification during which a truncated file counts as still being
+/// written.
+const WRITE_GRACE_PERIOD: TimeDelta = TimeDelta::minutes(10);
 
-/// Whether a file is a snapshot, or is named or packed like one.
+/// Returns `true` if a file is a snapshot, or is named or packed like one.
 pub(super) fn is_snapshot(file: &ListedFile, head: &Head) -> bool {
-    database_size(head).is_some() || is_expected(file, head)
+    database_size(head).is_some() || looks_like_backup(file, head)
 }
 
-/// Describes a file as a snapshot.
+/// Builds the report entry for a file, including its ID, format and state.
 pub(super) fn describe(dated: &DatedFile, head: &Head, now: DateTime<Utc>) -> SnapshotFile {
-    let (file, db_size) = (&dated.listed, database_size(head));
-    let (state, reason) = fault(file, head, db_size, now).unzip();
-    let (taken_at, time_from) = dated.taken(head, now).unzip();
+    let file = &dated.listed;
+    let db_size = database_size(head);
+    let (state, reason) = find_problem(file, head, db_size, now).unzip();
+    let (taken_at, time_from) = dated.taken_at(head, now).unzip();
+
     let time = taken_at.unwrap_or_default();
     let hash = names::hash(&format!("{} {} {}", file.name, file.size, time.timestamp()));
     let form = db_size.map(|_| "db").into_iter().chain(head.layers.iter().rev().copied());
@@ -46,20 +49,25 @@ fn database_size(head: &Head) -> Option<u64> {
     }
 }
 
-/// Whether a file counts though its first bytes show no database.
-fn is_expected(file: &ListedFile, head: &Head) -> bool {
-    let of_etcd = |entry: &str| {
+/// Returns `true` if a file should be treated as a backup even though it does not start with a
+/// database header.
+fn looks_like_backup(file: &ListedFile, head: &Head) -> bool {
+    let is_etcd_entry = |entry: &str| {
         entry.contains("member/") || entry.ends_with("etcd/") || entry.ends_with(".rkestate")
     };
-    let failed_download =
+    let is_failed_download =
         file.size == 0 || head.layers.is_empty() && matches!(head.content, Content::Other(_));
-    names::is_named(&file.name)
+    names::is_snapshot_name(&file.name)
         || head.layers.contains(&"age")
-        || head.entry.as_deref().is_some_and(|entry| of_etcd(entry) || names::is_named(entry))
-        || failed_download && names::is_packed(&file.name)
+        || head
+            .entry
+            .as_deref()
+            .is_some_and(|entry| is_etcd_entry(entry) || names::is_snapshot_name(entry))
+        || is_failed_download && names::is_packed(&file.name)
 }
 
-fn fault(
+/// Returns the state and the reason if the listing or the header shows that a file is unusable.
+fn find_problem(
     file: &ListedFile,
     head: &Head,
     db_size: Option<u64>,
@@ -68,17 +76,19 @@ fn fault(
     if names::is_unfinished(&file.name) {
         return Some((FileState::Incomplete, "it still has its temporary name".to_owned()));
     }
-    let (size, short) = (file.size, state_of_short(file, now));
+
+    let size = file.size;
+    let truncated_state = classify_truncated(file, now);
     match (&head.content, db_size) {
-        _ if size == 0 => Some((short, "it is empty".to_owned())),
-        (_, Some(whole)) if head.layers.is_empty() && size < whole => {
-            Some((short, format!("it is truncated after {size} of {whole} bytes")))
+        _ if size == 0 => Some((truncated_state, "it is empty".to_owned())),
+        (_, Some(db_size)) if head.layers.is_empty() && size < db_size => {
+            Some((truncated_state, format!("it is truncated after {size} of {db_size} bytes")))
         }
         (_, Some(_)) | (Content::Unknown, _) => None,
         // A later entry of an archive may be the snapshot.
         _ if head.entry.is_some() => None,
-        (Content::Unsupported(why), _) => Some((FileState::Unreadable, why.clone())),
-        (Content::Other(what), _) => Some((FileState::Damaged, what.clone())),
+        (Content::Unsupported(reason), _) => Some((FileState::Unreadable, reason.clone())),
+        (Content::Other(reason), _) => Some((FileState::Damaged, reason.clone())),
         // Gardener's LZW has no magic number.
         (Content::Bytes(_), _) if file.name.trim_end_matches(".final").ends_with(".Z") => {
             Some((FileState::Unreadable, "LZW compression is not supported".to_owned()))
@@ -89,7 +99,11 @@ fn fault(
     }
 }
 
-/// What a file is that ends early.
-pub(super) fn state_of_short(file: &ListedFile, now: DateTime<Utc>) -> FileState {
-    if (now - file.modified).abs() < WRITING { FileState::Incomplete } else { FileState::Damaged }
+/// Classifies a truncated file as incomplete if it was modified recently, and as corrupt otherwise.
+pub(super) fn classify_truncated(file: &ListedFile, now: DateTime<Utc>) -> FileState {
+    if (now - file.modified).abs() < WRITE_GRACE_PERIOD {
+        FileState::Incomplete
+    } else {
+        FileState::Damaged
+    }
 }

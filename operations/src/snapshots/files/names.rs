@@ -1,5 +1,5 @@
-//! What the name of a file implies: whether a snapshot is expected in it, and which cluster and
-//! series it belongs to. Pure.
+//! Derives from a file name whether the file should be a snapshot, and which cluster and series it
+//! belongs to. Does no I/O.
 
 use std::ops::Range;
 
@@ -7,13 +7,13 @@ use etcdr_schemas::{ClusterName, Sha256Digest};
 
 use super::stamps::{self, Layout, YEARS};
 
-/// Endings under which etcdctl, rclone and others write a file until it is whole.
-const UNFINISHED: [&str; 3] = [".part", ".partial", ".tmp"];
-const PACKED: [&str; 10] =
+/// The suffixes that etcdctl, rclone and other tools use while a file is being written.
+const UNFINISHED_SUFFIXES: [&str; 3] = [".part", ".partial", ".tmp"];
+const PACKED_SUFFIXES: [&str; 10] =
     [".age", ".gpg", ".zst", ".zlib", ".gz", ".xz", ".bz2", ".zip", ".tgz", ".tar"];
-const DATABASES: [&str; 4] = [".db", ".snap", ".snapshot", ".backup"];
-/// Endings of what lies beside snapshots.
-const OTHERS: [&str; 17] = [
+const DATABASE_SUFFIXES: [&str; 4] = [".db", ".snap", ".snapshot", ".backup"];
+/// The suffixes of other files that are commonly stored next to snapshots.
+const COMPANION_SUFFIXES: [&str; 17] = [
     ".asc",
     ".conf",
     ".json",
@@ -33,63 +33,73 @@ const OTHERS: [&str; 17] = [
     ".yml",
 ];
 
-/// Whether a snapshot is expected under this name. Content decides what is one; the name decides
-/// whether other content is damage or somebody else's file.
-pub(super) fn is_named(name: &str) -> bool {
+/// Returns `true` if the name suggests a snapshot.
+///
+/// A file's content determines whether it is a snapshot. The name determines whether other content
+/// means a corrupt backup or an unrelated file.
+pub(super) fn is_snapshot_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    // k3s keeps JSON under the names of its snapshots in `.metadata`; raft's files have no keys.
-    let hidden = name.split('/').any(|part| part.starts_with('.'));
-    if hidden || name.contains("member/") && !name.ends_with("/db") {
+    // k3s stores JSON files with snapshot names in `.metadata`. Raft files contain no etcd keys.
+    let is_hidden = name.split('/').any(|part| part.starts_with('.'));
+    if is_hidden || name.contains("member/") && !name.ends_with("/db") {
         return false;
     }
-    let whole = without(base(&name), &UNFINISHED);
-    let inner = without(whole, &PACKED);
-    let stamp = stamps::parse(inner).into_iter().next();
-    let like_k3s =
-        stamp.as_ref().is_some_and(|it| it.layout == Layout::Unix && it.span.end == inner.len());
+
+    let final_name = strip_suffixes(base_name(&name), &UNFINISHED_SUFFIXES);
+    let stem = strip_suffixes(final_name, &PACKED_SUFFIXES);
+    let stamp = stamps::parse(stem).into_iter().next();
+    let is_k3s_style = stamp
+        .as_ref()
+        .is_some_and(|stamp| stamp.layout == Layout::Unix && stamp.span.end == stem.len());
     // Bitnami's `db-DATE_TIME` and RKE's `TIME_etcd` have no extension.
-    let dated = stamp.and_then(|it| inner.get(it.span.end..)).is_some_and(|end| !end.contains('.'));
-    let expected = inner == "db"
-        || like_k3s
-        || dated && words(inner).any(|word| ["db", "etcd"].contains(&word))
-        || is_of_gardener(whole, "full")
-        || is_of_rancher(inner)
-        || ends_with(inner, &DATABASES)
-        || inner.contains("snapshot")
-        || inner != whole && (inner.contains("etcd") || inner.contains("backup"));
-    expected && !ends_with(inner, &OTHERS)
+    let is_dated =
+        stamp.and_then(|stamp| stem.get(stamp.span.end..)).is_some_and(|end| !end.contains('.'));
+
+    let is_expected = stem == "db"
+        || is_k3s_style
+        || is_dated && words(stem).any(|word| ["db", "etcd"].contains(&word))
+        || is_gardener_name(final_name, "full")
+        || is_rancher_name(stem)
+        || has_any_suffix(stem, &DATABASE_SUFFIXES)
+        || stem.contains("snapshot")
+        || stem != final_name && (stem.contains("etcd") || stem.contains("backup"));
+    is_expected && !has_any_suffix(stem, &COMPANION_SUFFIXES)
 }
 
-/// Whether the listing keeps this file however many others there are.
-pub(super) fn is_named_or_delta(name: &str) -> bool {
-    is_named(name) || is_delta(name)
+/// Returns `true` if a listing must keep this file regardless of how many other files there are.
+pub(super) fn is_snapshot_or_delta_name(name: &str) -> bool {
+    is_snapshot_name(name) || is_delta(name)
 }
 
-/// Whether it is a delta snapshot of Gardener: watch events as JSON, and not a database.
+/// Returns `true` for a Gardener delta snapshot, which contains watch events as JSON instead of a
+/// database.
 pub(super) fn is_delta(name: &str) -> bool {
-    is_of_gardener(base(name), "incr")
+    is_gardener_name(base_name(name), "incr")
 }
 
-/// Whether it is k3s's metadata, which has the name of its snapshot, or a chunk of an upload by
-/// Gardener, which is below the name of its snapshot.
+/// Returns `true` for k3s metadata, which has the same name as its snapshot, and for chunks of a
+/// Gardener upload, which are stored under the snapshot's name.
 pub(super) fn is_internal(name: &str) -> bool {
-    name.rsplit('/').skip(1).any(|folder| {
-        folder == ".metadata" || is_of_gardener(folder, "full") || is_of_gardener(folder, "incr")
+    name.rsplit('/').skip(1).any(|directory| {
+        directory == ".metadata"
+            || is_gardener_name(directory, "full")
+            || is_gardener_name(directory, "incr")
     })
 }
 
-/// Whether the name is that of a file that tools write beside snapshots, such as a checksum,
-/// OpenShift's static pod resources, or the WAL of a data directory.
+/// Returns `true` for a file that tools write next to snapshots, such as a checksum, OpenShift's
+/// static pod resources, or the WAL of a data directory.
 pub(super) fn is_companion(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    ends_with(without(&name, &PACKED), &OTHERS)
-        || base(&name).starts_with("static_kuberesources_")
+    has_any_suffix(strip_suffixes(&name, &PACKED_SUFFIXES), &COMPANION_SUFFIXES)
+        || base_name(&name).starts_with("static_kuberesources_")
         || name.contains("member/")
         || name.contains("control/")
 }
 
-/// `Full-00000000-00000012-1713498563`, perhaps followed by `.gz` and `.final`.
-fn is_of_gardener(name: &str, kind: &str) -> bool {
+/// Returns `true` for a name such as `Full-00000000-00000012-1713498563` that starts with `kind`.
+/// It may be followed by `.gz` and `.final`.
+fn is_gardener_name(name: &str, kind: &str) -> bool {
     let mut fields = name.split('.').next().unwrap_or_default().split('-');
     let is_number = |field: &str| field.len() >= 8 && field.parse::<u64>().is_ok();
     fields.next().is_some_and(|first| first.eq_ignore_ascii_case(kind))
@@ -97,23 +107,26 @@ fn is_of_gardener(name: &str, kind: &str) -> bool {
         && fields.all(is_number)
 }
 
-/// `c-7w8nc-rs-s45pk_TIME`: a cluster ID, then recurring or manual, local or S3.
-fn is_of_rancher(name: &str) -> bool {
+/// Returns `true` for a name such as `c-7w8nc-rs-s45pk_TIME`: a cluster ID, followed by a code for
+/// recurring or manual and for local or S3.
+fn is_rancher_name(name: &str) -> bool {
     let mut fields = name.split('-');
     fields.next() == Some("c") && matches!(fields.nth(1), Some("rl" | "rs" | "ml" | "ms"))
 }
 
-/// Whether its writer will give it another name when it is whole. rsync hides it until then.
+/// Returns `true` for a temporary name that the writer changes on completion. rsync uses a hidden
+/// name for this.
 pub(super) fn is_unfinished(name: &str) -> bool {
-    ends_with(name, &UNFINISHED) || name.rsplit('/').next().is_some_and(|end| end.starts_with('.'))
+    has_any_suffix(name, &UNFINISHED_SUFFIXES)
+        || name.rsplit('/').next().is_some_and(|end| end.starts_with('.'))
 }
 
-/// Whether the name says that it is compressed, encrypted or an archive.
+/// Returns `true` if the name indicates a compressed, encrypted or archive file.
 pub(super) fn is_packed(name: &str) -> bool {
-    ends_with(name, &PACKED)
+    has_any_suffix(name, &PACKED_SUFFIXES)
 }
 
-fn base(name: &str) -> &str {
+fn base_name(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
@@ -121,62 +134,69 @@ fn words(name: &str) -> impl DoubleEndedIterator<Item = &str> {
     name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-fn ends_with(name: &str, endings: &[&str]) -> bool {
-    endings.iter().any(|ending| name.ends_with(ending))
+fn has_any_suffix(name: &str, suffixes: &[&str]) -> bool {
+    suffixes.iter().any(|suffix| name.ends_with(suffix))
 }
 
-fn without<'a>(name: &'a str, endings: &[&str]) -> &'a str {
-    endings.iter().fold(name, |name, ending| name.strip_suffix(ending).unwrap_or(name))
+fn strip_suffixes<'a>(name: &'a str, suffixes: &[&str]) -> &'a str {
+    suffixes.iter().fold(name, |name, suffix| name.strip_suffix(suffix).unwrap_or(name))
 }
 
-/// The cluster of a file: its folders, up to the first one that is made for each backup.
-pub(super) fn cluster(name: &str) -> ClusterName {
-    let is_year = |part: &str| part.len() == 4 && part.parse().is_ok_and(|y| YEARS.contains(&y));
-    let lasts = |part: &&str| *part != "member" && !is_year(part) && stamps::parse(part).is_empty();
-    let folder = name.rsplit_once('/').map_or("", |(folder, _)| folder);
-    let text = folder.split('/').take_while(lasts).collect::<Vec<_>>().join(".");
+/// Derives a cluster name from a file's directories, up to the first one that is created for each
+/// backup.
+pub(super) fn cluster_name(name: &str) -> ClusterName {
+    let is_year =
+        |part: &str| part.len() == 4 && part.parse().is_ok_and(|year| YEARS.contains(&year));
+    let is_permanent =
+        |part: &&str| *part != "member" && !is_year(part) && stamps::parse(part).is_empty();
+    let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
+    let text = directory.split('/').take_while(is_permanent).collect::<Vec<_>>().join(".");
     if text.is_empty() {
         return ClusterName::default();
     }
     text.parse().unwrap_or_else(|_| {
-        // The hash keeps apart what differs only in the characters that are left out.
-        let plain: String = text.chars().filter(char::is_ascii_alphanumeric).take(80).collect();
-        let name = format!("{plain}-{:08x}", hash(&text));
+        // The hash distinguishes names that differ only in the removed characters.
+        let sanitized: String = text.chars().filter(char::is_ascii_alphanumeric).take(80).collect();
+        let name = format!("{sanitized}-{:08x}", hash(&text));
         name.trim_start_matches('-').parse().unwrap_or_default()
     })
 }
 
+/// Returns the first four bytes of the SHA-256 of `text`.
 pub(super) fn hash(text: &str) -> u32 {
     let digest = Sha256Digest::of(text.as_bytes());
     digest.as_bytes().first_chunk().map_or(0, |first| u32::from_be_bytes(*first))
 }
 
-// Files that are named alike.
+// Grouping of files with similar names.
 
-/// The name with `#` for each number.
-pub(super) fn shape(name: &str) -> String {
-    let mut shape = String::new();
+/// Returns the name with each run of digits replaced by `#`.
+pub(super) fn pattern(name: &str) -> String {
+    let mut pattern = String::new();
     for character in name.chars() {
         if !character.is_ascii_digit() {
-            shape.push(character);
-        } else if !shape.ends_with('#') {
-            shape.push('#');
+            pattern.push(character);
+        } else if !pattern.ends_with('#') {
+            pattern.push('#');
         }
     }
-    shape
+    pattern
 }
 
-/// Identifies the node or job that wrote a file: the words of its name, without the timestamp at
-/// `stamp` and without whatever else changes from one backup to the next.
-pub(super) fn series(name: &str, stamp: &Range<usize>) -> String {
-    let before = base(name.get(..stamp.start).unwrap_or_default());
+/// Returns a key for the host or job that wrote a file. The key consists of the words of its name,
+/// without the timestamp at `stamp` and other parts that change between backups.
+pub(super) fn series_key(name: &str, stamp: &Range<usize>) -> String {
+    let before = base_name(name.get(..stamp.start).unwrap_or_default());
     if is_scheduled_by_k3s(name) {
         return before.to_owned();
     }
-    let after = without(name.get(stamp.end..).unwrap_or_default(), &UNFINISHED);
-    let after = without(without(without(after, &[".final"]), &PACKED), &DATABASES);
+    let after = strip_suffixes(name.get(stamp.end..).unwrap_or_default(), &UNFINISHED_SUFFIXES);
+    let after = strip_suffixes(
+        strip_suffixes(strip_suffixes(after, &[".final"]), &PACKED_SUFFIXES),
+        &DATABASE_SUFFIXES,
+    );
 
-    // Pods and Rancher's backups end in five random characters of this alphabet.
+    // The names of pods and Rancher backups end in five random characters from this alphabet.
     let is_random = |word: &&str| {
         word.len() == 5 && word.chars().all(|c| "bcdfghjklmnpqrstvwxz2456789".contains(c))
     };
@@ -184,35 +204,38 @@ pub(super) fn series(name: &str, stamp: &Range<usize>) -> String {
         let digits = word.trim_start_matches('v');
         digits.len() >= 4 && digits.chars().all(|c| c.is_ascii_digit())
     };
-    let mut all: Vec<_> = words(before).collect();
-    all.pop_if(|last| is_random(last));
-    all.extend(words(after));
-    all.retain(|word| !is_counter(word));
-    all.join("-")
+
+    let mut key_words: Vec<_> = words(before).collect();
+    key_words.pop_if(|last| is_random(last));
+    key_words.extend(words(after));
+    key_words.retain(|word| !is_counter(word));
+    key_words.join("-")
 }
 
-/// Whether it is `etcd-snapshot-NODE-UNIXTIME`, as k3s and RKE2 name scheduled snapshots.
+/// Returns `true` for `etcd-snapshot-NODE-UNIXTIME`, the name that k3s and RKE2 give to scheduled
+/// snapshots.
 pub(super) fn is_scheduled_by_k3s(name: &str) -> bool {
-    let inner = without(base(name), &PACKED);
-    inner.starts_with("etcd-snapshot-")
-        && stamps::parse(inner).iter().any(|stamp| stamp.layout == Layout::Unix)
+    let stem = strip_suffixes(base_name(name), &PACKED_SUFFIXES);
+    stem.starts_with("etcd-snapshot-")
+        && stamps::parse(stem).iter().any(|stamp| stamp.layout == Layout::Unix)
 }
 
-/// Whether a series has the name of snapshots that are taken by hand.
+/// Returns `true` if a series key indicates manually taken snapshots.
 pub(super) fn is_manual(series: &str) -> bool {
-    let by_hand = ["before", "demand", "dirty", "manual", "upgrade"];
+    let manual_words = ["before", "demand", "dirty", "manual", "upgrade"];
     let series = series.to_ascii_lowercase();
-    words(&series).any(|word| by_hand.contains(&word))
+    words(&series).any(|word| manual_words.contains(&word))
         || series.starts_with("rke-etcd-snapshot")
-        || is_of_rancher(&series) && (series.ends_with("-ml") || series.ends_with("-ms"))
+        || is_rancher_name(&series) && (series.ends_with("-ml") || series.ends_with("-ms"))
 }
 
-/// Whether two series look like one job on two nodes: they differ in one word, which does not name
-/// a longer period.
+/// Returns `true` if two series look like the same job on two hosts: they differ in exactly one
+/// word, and `series` is not a weekly, monthly or yearly job.
 pub(super) fn are_peers(series: &str, other: &str) -> bool {
     let periods = ["weekly", "monthly", "yearly"];
     words(series).count() == words(other).count()
-        && words(series).zip(words(other)).filter(|(own, its)| own != its).count() == 1
+        && words(series).zip(words(other)).filter(|(word, other_word)| word != other_word).count()
+            == 1
         && !words(series).any(|word| periods.contains(&word))
 }
 
@@ -221,8 +244,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_of_each_tool_are_expected_and_belong_to_their_folder() {
-        for (name, of) in [
+    fn names_from_known_tools_are_recognized_and_assigned_to_clusters() {
+        for (name, expected_cluster) in [
             ("on-demand-ip-172-31-23-173-1713498563", "default"),
             ("eu/shop/etcd-snapshot-node-20200101-1713498563.zip", "eu.shop"),
             ("main/2024-04-19T03:49:23Z-000017/etcd.backup.gz", "main"),
@@ -238,14 +261,14 @@ mod tests {
             ("a/copy-20240419/member/snap/db", "a"),
             ("17/etcd-3.5.30-99999999.db", "17"),
         ] {
-            assert_eq!(cluster(name).as_str(), of, "{name}");
-            assert!(is_named(name), "{name}");
+            assert_eq!(cluster_name(name).as_str(), expected_cluster, "{name}");
+            assert!(is_snapshot_name(name), "{name}");
         }
-        assert_ne!(cluster("ä/a.db"), cluster("ö/a.db"));
+        assert_ne!(cluster_name("ä/a.db"), cluster_name("ö/a.db"));
     }
 
     #[test]
-    fn no_snapshot_is_expected_in_what_lies_beside_them() {
+    fn companion_files_are_not_named_like_snapshots() {
         for name in [
             ".metadata/etcd-snapshot-a-1713498563",
             "main/control/etcd-cluster-spec",
@@ -257,16 +280,16 @@ mod tests {
             "static_kuberesources_2024-04-19_034923.tar.gz",
             "member/snap/0000000000000002-0000000000002711.snap",
         ] {
-            assert!(!is_named(name), "{name}");
+            assert!(!is_snapshot_name(name), "{name}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn any_name_has_a_cluster_that_is_no_path(name in "(20[0-9]{2}|[0-9]{2}|[-+:/T]|.){0,40}") {
-            let _ = is_named(&name);
-            let _ = stamps::parse(&name).first().map(|stamp| series(&name, &stamp.span));
-            assert!(!cluster(&name).as_str().contains('/'));
+        fn cluster_name_never_contains_a_slash(name in "(20[0-9]{2}|[0-9]{2}|[-+:/T]|.){0,40}") {
+            let _ = is_snapshot_name(&name);
+            let _ = stamps::parse(&name).first().map(|stamp| series_key(&name, &stamp.span));
+            assert!(!cluster_name(&name).as_str().contains('/'));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Finds nodes or jobs that have stopped writing into a folder that others still write into. Pure.
+//! Detects hosts or backup jobs that have stopped writing to a directory that others still write
+//! to. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +9,16 @@ use etcdr_schemas::{Notice, NoticeKind};
 use super::dating::DatedFile;
 use super::names;
 
-/// With more series than this that have only one file, the names contain something random.
+/// The maximum number of single-file series that can count as scheduled. More than this suggests
+/// that the names have a random part.
 const MAX_SINGLE_FILE_SERIES: usize = 3;
-/// Most series that are reported.
-const MAX_REPORTED: usize = 8;
+/// The maximum number of stopped series to report.
+const MAX_REPORTED_SERIES: usize = 8;
 
-/// Returns a warning for each series whose newest file is more than `max_age`, and more than two of
-/// its intervals, older than the newest of all `files`, which come first.
+/// Returns a warning for each series that has stopped. `files` must be sorted newest first.
+///
+/// A series has stopped if its newest file is older than the newest file overall by more than both
+/// `max_age` and twice its own interval.
 pub(super) fn stopped_series<'a>(
     files: impl Iterator<Item = &'a DatedFile>,
     max_age: TimeDelta,
@@ -30,21 +34,26 @@ pub(super) fn stopped_series<'a>(
                 .push(time);
         }
     }
-    let Some(leader) = by_key.values().max_by_key(|series| series.last()) else {
+
+    let Some(most_recent) = by_key.values().max_by_key(|series| series.last_time()) else {
         return Vec::new();
     };
-    let single_files = by_key.values().filter(|series| series.times.len() == 1).count();
+    let single_file_count = by_key.values().filter(|series| series.times.len() == 1).count();
 
     let is_scheduled = |series: &Series<'_>| match series.times.len() {
         _ if names::is_manual(series.key) => false,
         1 if names::is_scheduled_by_k3s(&series.newest.listed.name) => true,
-        1 => single_files <= MAX_SINGLE_FILE_SERIES && names::are_peers(series.key, leader.key),
+        1 => {
+            single_file_count <= MAX_SINGLE_FILE_SERIES
+                && names::are_peers(series.key, most_recent.key)
+        }
         _ => true,
     };
     let has_stopped = |series: &Series<'_>| {
-        let interval = series.interval().or(leader.interval()).unwrap_or_default();
-        leader.last() - series.last() > max_age.max(interval * 2)
+        let interval = series.interval().or(most_recent.interval()).unwrap_or_default();
+        most_recent.last_time() - series.last_time() > max_age.max(interval * 2)
     };
+
     let stopped = by_key.values().filter(|series| is_scheduled(series) && has_stopped(series));
     let warning = |series: &Series<'_>| {
         NoticeKind::ExternalSeriesStopped.with(format!(
@@ -52,29 +61,30 @@ pub(super) fn stopped_series<'a>(
              host or backup job that writes this series. If it has been retired, move its files \
              elsewhere",
             series.newest.listed.name,
-            series.last().format("%Y-%m-%d %H:%M UTC"),
-            leader.newest.listed.name
+            series.last_time().format("%Y-%m-%d %H:%M UTC"),
+            most_recent.newest.listed.name
         ))
     };
-    stopped.take(MAX_REPORTED).map(warning).collect()
+    stopped.take(MAX_REPORTED_SERIES).map(warning).collect()
 }
 
-/// The files that one node or job has written.
+/// The files written by one host or backup job.
 struct Series<'a> {
     key: &'a str,
     newest: &'a DatedFile,
-    /// The newest first.
+    /// The times at which the files were taken, newest first.
     times: Vec<DateTime<Utc>>,
 }
 
 impl Series<'_> {
-    fn last(&self) -> DateTime<Utc> {
+    fn last_time(&self) -> DateTime<Utc> {
         self.times.first().copied().unwrap_or_default()
     }
 
-    /// The time between the two newest files: a retention policy thins out the older ones.
+    /// Returns the time between the two newest files. Older files are ignored because retention
+    /// thins them out.
     fn interval(&self) -> Option<TimeDelta> {
-        self.times.get(1).map(|previous| self.last() - *previous)
+        self.times.get(1).map(|previous| self.last_time() - *previous)
     }
 }
 
@@ -84,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stopped_writer_is_reported_and_a_one_off_file_is_not() {
+    fn stopped_series_is_reported_but_one_off_file_is_not() {
         // Names with `@` for the Unix time, their ages in days, and the number of warnings.
         let cases: [(&[(&str, i64)], usize); 13] = [
             (&[("etcd-snapshot-staging-@", 0), ("etcd-snapshot-prod-eu-1-@", 9)], 1),
@@ -102,12 +112,13 @@ mod tests {
             (&[("@-000017/etcd.backup.gz", 0), ("@-000002/etcd.backup.gz", 9)], 0),
         ];
         for (files, expected) in cases {
-            let name = |pattern: &str, at| pattern.replace('@', &hour(at).timestamp().to_string());
+            let name =
+                |pattern: &str, hours| pattern.replace('@', &hour(hours).timestamp().to_string());
             let names: Vec<_> = files.iter().map(|(text, days)| name(text, -24 * days)).collect();
             let listed = names.iter().zip(files).map(|(name, (_, days))| (&**name, -24 * days));
-            let all = dated(&listed.collect::<Vec<_>>(), 0);
-            let found = stopped_series(all.iter(), TimeDelta::hours(26), hour(0));
-            assert_eq!(found.len(), expected, "{files:?}");
+            let dated_files = dated(&listed.collect::<Vec<_>>(), 0);
+            let warnings = stopped_series(dated_files.iter(), TimeDelta::hours(26), hour(0));
+            assert_eq!(warnings.len(), expected, "{files:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reports the objects of a cluster that could be backups but are not used. Pure.
+//! Reports the objects of a cluster that could be backups but are not used. Does no I/O.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
@@ -8,7 +8,7 @@ use etcdr_schemas::report::FileState;
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::dating::DatedFile;
-use super::identify::state_of_short;
+use super::identify::classify_truncated;
 use super::{ClusterFiles, FoundFile, RECENT};
 
 /// An object that is neither recognized as a snapshot nor known to be something else.
@@ -16,18 +16,18 @@ use super::{ClusterFiles, FoundFile, RECENT};
 pub(super) struct UnrecognizedFile {
     name: String,
     time: Option<DateTime<Utc>>,
-    /// Why its content does not rule out a backup, if it does not.
-    doubt: Option<String>,
+    /// The reason why the object could still be a backup, or `None` if its content rules that out.
+    backup_hint: Option<String>,
 }
 
 impl UnrecognizedFile {
     pub(super) fn new(file: &DatedFile, head: &Head, now: DateTime<Utc>) -> Self {
-        let doubt = match &head.content {
+        let backup_hint = match &head.content {
             _ if file.listed.size == 0 && !file.stamps.is_empty() => Some("it is empty".to_owned()),
             Content::Unsupported(reason) => Some(reason.clone()),
             _ => None,
         };
-        Self { name: file.listed.name.clone(), time: file.listed_time(now), doubt }
+        Self { name: file.listed.name.clone(), time: file.listed_time(now), backup_hint }
     }
 }
 
@@ -39,7 +39,7 @@ impl ClusterFiles {
         let is_unfinished = |file: &&FoundFile| file.facts.state == FileState::Incomplete;
         let unfinished = self.files.iter().take_while(is_unfinished).take(RECENT).map(|file| {
             let name = &file.facts.name;
-            if state_of_short(&file.dated.listed, now) == FileState::Incomplete {
+            if classify_truncated(&file.dated.listed, now) == FileState::Incomplete {
                 NoticeKind::ExternalNotExamined.with(format!("{name} is still being written"))
             } else {
                 NoticeKind::ExternalSkipped.with(format!("{name} was never completed"))
@@ -49,32 +49,33 @@ impl ClusterFiles {
     }
 
     /// Returns warnings for the unusable files that are newer than `chosen`, up to `until`.
-    pub(super) fn passed_over(
+    pub(super) fn unusable_newer_notices(
         &self,
         chosen: &FoundFile,
         until: Option<DateTime<Utc>>,
     ) -> Vec<Notice> {
         let newer = self.files.iter().take_while(|file| file.facts.id != chosen.facts.id);
-        let wanted = newer.filter(|file| until.is_none() || file.facts.taken_at <= until);
-        let errors = wanted.filter_map(|file| file.check().err()).take(RECENT);
+        let in_range = newer.filter(|file| until.is_none() || file.facts.taken_at <= until);
+        let errors = in_range.filter_map(|file| file.check().err()).take(RECENT);
         errors.map(|error| NoticeKind::ExternalSkipped.with(error.to_string())).collect()
     }
 
-    /// An object gets a warning if it may be a backup after `chosen`, up to `until`.
+    /// Returns notices for unrecognized objects and delta snapshots. An object causes a warning if
+    /// it may be a backup taken after `chosen` and no later than `until`.
     pub(super) fn unrecognized_notices(
         &self,
         chosen: Option<&FoundFile>,
         until: Option<DateTime<Utc>>,
     ) -> Vec<Notice> {
-        // What a backup job writes right after its snapshot is not a newer backup.
+        // Files that a backup job writes right after its snapshot are not newer backups.
         let after = chosen.and_then(|file| file.facts.taken_at).map(|time| time + SKEW);
         let newer = self.unrecognized.iter().find_map(|file| {
-            let is_wanted = file.time > after && (until.is_none() || file.time <= until);
-            Some((&file.name, file.doubt.as_ref().filter(|_| is_wanted)?))
+            let is_in_range = file.time > after && (until.is_none() || file.time <= until);
+            Some((&file.name, file.backup_hint.as_ref().filter(|_| is_in_range)?))
         });
-        let newer = newer.map(|(name, doubt)| {
+        let newer = newer.map(|(name, backup_hint)| {
             NoticeKind::ExternalSkipped
-                .with(format!("skipped {name}, which may be a newer backup: {doubt}"))
+                .with(format!("skipped {name}, which may be a newer backup: {backup_hint}"))
         });
 
         let unrecognized = self.unrecognized.first().map(|newest| {

@@ -1,40 +1,43 @@
-//! Parses the timestamps in file names. Pure.
+//! Parses the timestamps in file names. Does no I/O.
 //!
-//! A name such as `05-04-2024` has more than one reading. This module returns all of them, and
-//! `dating` decides.
+//! A timestamp such as `05-04-2024` has more than one interpretation. This module returns all of
+//! them, and `dating` chooses one.
 
 use std::ops::Range;
 
 use chrono::{DateTime, Month, NaiveDate, NaiveTime, TimeDelta, Utc};
 
-/// From etcd's first year on.
+/// The plausible years of a snapshot, starting with etcd's first release.
 pub(super) const YEARS: Range<i32> = 2013..2100;
-/// From 2013000000 on, ten digits are a date and an hour.
+/// The plausible Unix times. Ten-digit numbers from 2013000000 up are read as a date and an hour
+/// instead.
 const UNIX_SECONDS: Range<i64> = 1_356_998_400..2_013_000_000;
 const DATE_SEPARATORS: [char; 5] = ['-', '_', '.', '/', ' '];
 const TIME_SEPARATORS: [char; 9] = ['-', '_', '.', '/', ' ', ':', 'T', 'h', 'm'];
 
-/// One reading of the timestamp in a name.
+/// One interpretation of the timestamp in a file name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Stamp {
-    /// A time without a zone is given as if it were UTC.
+pub(super) struct Timestamp {
+    /// The parsed time. A time without a zone is treated as UTC.
     pub(super) time: DateTime<Utc>,
     pub(super) precision: Precision,
     pub(super) layout: Layout,
-    /// Its bytes in the name.
+    /// The byte range of the timestamp in the name.
     pub(super) span: Range<usize>,
 }
 
+/// The accuracy with which a timestamp identifies a point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Precision {
     /// Unix time, or a time of day with a zone.
     Instant,
     /// A time of day without a zone.
     WallClock,
-    /// A date, perhaps followed by one number that is an hour or a counter.
+    /// A date, optionally followed by one number that may be an hour or a counter.
     Day,
 }
 
+/// The order of the date fields in a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layout {
     Unix,
@@ -43,124 +46,134 @@ pub(super) enum Layout {
     MonthFirst,
 }
 
-/// Returns the readings of the timestamp in a file's name, or else in the names of its folders.
-pub(super) fn parse(name: &str) -> Vec<Stamp> {
+/// Returns all interpretations of the timestamp in a file's name or, if it has none, in its
+/// directory names.
+pub(super) fn parse(name: &str) -> Vec<Timestamp> {
     let mut end = name.len();
     for part in name.rsplit('/') {
         let start = end.saturating_sub(part.len());
-        let found = last_stamp(part, start);
-        if !found.is_empty() {
-            return found;
+        let stamps = parse_last_stamp(part, start);
+        if !stamps.is_empty() {
+            return stamps;
         }
         end = start.saturating_sub(1);
     }
-    last_stamp(name, 0)
+    parse_last_stamp(name, 0)
 }
 
-/// The last timestamp counts: the name of a node, which may contain a date, comes before it.
-fn last_stamp(text: &str, offset: usize) -> Vec<Stamp> {
-    let mut found = Vec::new();
+/// Returns the interpretations of the last timestamp in `text`, with `offset` added to their spans.
+///
+/// Only the last one is used, because it follows the node name, which may itself contain a date.
+fn parse_last_stamp(text: &str, offset: usize) -> Vec<Timestamp> {
+    let mut stamps = Vec::new();
     let mut previous = '/';
-    for (start, first) in text.char_indices() {
-        let begins_field = first.is_ascii_digit() && !previous.is_ascii_digit()
-            || first.is_ascii_alphabetic() && !previous.is_ascii_alphabetic();
-        previous = first;
-        let Some(field) = text.get(start..).filter(|_| begins_field) else { continue };
+    for (start, character) in text.char_indices() {
+        let starts_field = character.is_ascii_digit() && !previous.is_ascii_digit()
+            || character.is_ascii_alphabetic() && !previous.is_ascii_alphabetic();
+        previous = character;
+        let Some(field) = text.get(start..).filter(|_| starts_field) else { continue };
         for layout in [Layout::Unix, Layout::YearFirst, Layout::DayFirst, Layout::MonthFirst] {
             let mut rest = Cursor(field);
-            if let Some((time, precision)) = rest.stamp(layout) {
+            if let Some((time, precision)) = rest.parse_stamp(layout) {
                 let span = offset + start..offset + text.len() - rest.0.len();
-                found.push(Stamp { time, precision, layout, span });
+                stamps.push(Timestamp { time, precision, layout, span });
             }
         }
     }
 
-    let end = found.iter().map(|stamp| stamp.span.end).max();
-    found.retain(|stamp| Some(stamp.span.end) == end);
+    let end = stamps.iter().map(|stamp| stamp.span.end).max();
+    stamps.retain(|stamp| Some(stamp.span.end) == end);
     // In `2024-04-19-2030`, `04-19-2030` is not a second date.
-    if found.first().is_some_and(|first| first.layout <= Layout::YearFirst) {
-        found.truncate(1);
+    if stamps.first().is_some_and(|first| first.layout <= Layout::YearFirst) {
+        stamps.truncate(1);
     }
-    found
+    stamps
 }
 
-/// The rest of a name. After a method returns `None`, the position is unspecified.
+/// A parser over the remaining text of a name. After a method returns `None`, the position is
+/// unspecified.
 #[derive(Clone, Copy)]
 struct Cursor<'a>(&'a str);
 
 impl Cursor<'_> {
-    fn stamp(&mut self, layout: Layout) -> Option<(DateTime<Utc>, Precision)> {
+    fn parse_stamp(&mut self, layout: Layout) -> Option<(DateTime<Utc>, Precision)> {
         if layout == Layout::Unix {
-            return Some((self.unix_time()?, Precision::Instant));
+            return Some((self.parse_unix_time()?, Precision::Instant));
         }
-        let date = self.date(layout)?;
-        let (clock, precision) =
-            self.attempt(Self::clock).unwrap_or((NaiveTime::MIN, Precision::Day));
+        let date = self.parse_date(layout)?;
+        let (time_of_day, precision) =
+            self.attempt(Self::parse_time_of_day).unwrap_or((NaiveTime::MIN, Precision::Day));
         if self.digit_count() > 0 {
             return None;
         }
 
-        let time = date.and_time(clock).and_utc();
-        let zone = if precision == Precision::WallClock { self.attempt(Self::zone) } else { None };
+        let time = date.and_time(time_of_day).and_utc();
+        let zone =
+            if precision == Precision::WallClock { self.attempt(Self::parse_zone) } else { None };
         Some(zone.map_or((time, precision), |offset| (time - offset, Precision::Instant)))
     }
 
-    /// Seconds, as k3s, RKE2 and Gardener write them, or milliseconds.
-    fn unix_time(&mut self) -> Option<DateTime<Utc>> {
-        let milliseconds =
-            self.digit_count().checked_sub(10).filter(|more| matches!(more, 0 | 3))?;
-        let seconds = i64::from(self.number(10)?);
-        self.0 = self.0.get(milliseconds..)?;
+    /// Parses a Unix time in seconds, as k3s, RKE2 and Gardener write it, or in milliseconds.
+    fn parse_unix_time(&mut self) -> Option<DateTime<Utc>> {
+        let millisecond_digits =
+            self.digit_count().checked_sub(10).filter(|extra| matches!(extra, 0 | 3))?;
+        let seconds = i64::from(self.parse_number(10)?);
+        self.0 = self.0.get(millisecond_digits..)?;
         DateTime::from_timestamp(seconds, 0).filter(|_| UNIX_SECONDS.contains(&seconds))
     }
 
-    /// Both separators must be the same: in `25-12-2026_01-02`, `2026_01-02` is not a date.
-    fn date(&mut self, layout: Layout) -> Option<NaiveDate> {
+    /// Parses a date. Both separators must be the same, so that `2026_01-02` in `25-12-2026_01-02`
+    /// is not read as a date.
+    fn parse_date(&mut self, layout: Layout) -> Option<NaiveDate> {
         let first = match layout {
-            Layout::Unix | Layout::YearFirst => self.number(4)?,
-            Layout::DayFirst => self.short_number()?,
-            Layout::MonthFirst => self.month()?,
+            Layout::Unix | Layout::YearFirst => self.parse_number(4)?,
+            Layout::DayFirst => self.parse_short_number()?,
+            Layout::MonthFirst => self.parse_month()?,
         };
-        let separator = self.one_of(&DATE_SEPARATORS);
-        let second =
-            if layout == Layout::MonthFirst { self.short_number()? } else { self.month()? };
-        if self.one_of(&DATE_SEPARATORS) != separator {
+        let separator = self.eat_one_of(&DATE_SEPARATORS);
+        let second = if layout == Layout::MonthFirst {
+            self.parse_short_number()?
+        } else {
+            self.parse_month()?
+        };
+        if self.eat_one_of(&DATE_SEPARATORS) != separator {
             return None;
         }
 
         let (year, month, day) = match layout {
             Layout::Unix | Layout::YearFirst if separator.is_none() => {
-                (first, second, self.number(2)?)
+                (first, second, self.parse_number(2)?)
             }
-            Layout::Unix | Layout::YearFirst => (first, second, self.short_number()?),
+            Layout::Unix | Layout::YearFirst => (first, second, self.parse_short_number()?),
             // In `node-1-2-20240419`, `1-2-2024` is not a date.
             _ if separator.is_some() && self.digit_count() != 4 => return None,
-            Layout::DayFirst => (self.number(4)?, second, first),
-            Layout::MonthFirst => (self.number(4)?, first, second),
+            Layout::DayFirst => (self.parse_number(4)?, second, first),
+            Layout::MonthFirst => (self.parse_number(4)?, first, second),
         };
         let year = year.try_into().ok().filter(|year| YEARS.contains(year))?;
         NaiveDate::from_ymd_opt(year, month, day)
     }
 
-    fn month(&mut self) -> Option<u32> {
+    fn parse_month(&mut self) -> Option<u32> {
         let letters = self.0.bytes().take_while(u8::is_ascii_alphabetic).count();
         if letters == 0 {
-            return self.short_number();
+            return self.parse_short_number();
         }
         let (name, rest) = self.0.split_at_checked(letters)?;
         self.0 = rest;
         name.parse().ok().map(|month: Month| month.number_from_month())
     }
 
-    fn clock(&mut self) -> Option<(NaiveTime, Precision)> {
-        let hour = self.clock_field()?;
-        let minute = self.attempt(Self::clock_field);
+    fn parse_time_of_day(&mut self) -> Option<(NaiveTime, Precision)> {
+        let hour = self.parse_time_field()?;
+        let minute = self.attempt(Self::parse_time_field);
         // After the minutes, `-05:00` is a zone.
-        let second = self.attempt(|rest| rest.clock_field().filter(|_| !rest.0.starts_with(':')));
+        let second =
+            self.attempt(|rest| rest.parse_time_field().filter(|_| !rest.0.starts_with(':')));
         if second.is_some() {
-            self.attempt(Self::fraction);
+            self.attempt(Self::skip_fraction);
         }
-        let hour = match self.attempt(|rest| rest.word(&["AM", "PM"])) {
+        let hour = match self.attempt(|rest| rest.parse_word(&["AM", "PM"])) {
             Some("AM") => hour % 12,
             Some(_) => hour % 12 + 12,
             None => hour,
@@ -171,43 +184,44 @@ impl Cursor<'_> {
         (self.digit_count() == 0).then_some((time, precision))
     }
 
-    fn clock_field(&mut self) -> Option<u32> {
-        self.one_of(&TIME_SEPARATORS);
-        self.number(2)
+    fn parse_time_field(&mut self) -> Option<u32> {
+        self.eat_one_of(&TIME_SEPARATORS);
+        self.parse_number(2)
     }
 
-    fn fraction(&mut self) -> Option<()> {
-        let digits = if self.one_of(&['.']).is_some() { 1..=9 } else { 3..=3 };
+    fn skip_fraction(&mut self) -> Option<()> {
+        let digits = if self.eat_one_of(&['.']).is_some() { 1..=9 } else { 3..=3 };
         self.0 =
             self.0.get(self.digit_count()..).filter(|_| digits.contains(&self.digit_count()))?;
         Some(())
     }
 
-    /// `Z`, `UTC`, `+02`, `+0200`, `+02:00` or `-05:00`. `-0500` may be a counter.
-    fn zone(&mut self) -> Option<TimeDelta> {
-        let utc = self.attempt(|rest| rest.word(&["Z", "UTC", "GMT"]));
+    /// Parses `Z`, `UTC`, `+02`, `+0200`, `+02:00` or `-05:00`. Rejects `-0500`, which may be a
+    /// counter.
+    fn parse_zone(&mut self) -> Option<TimeDelta> {
+        let utc = self.attempt(|rest| rest.parse_word(&["Z", "UTC", "GMT"]));
         let offset = self.attempt(|rest| {
-            let west = rest.one_of(&['+', '-'])? == '-';
-            let hours = rest.short_number().filter(|hours| *hours <= 14)?;
-            let colon = rest.0.starts_with(':');
-            let minutes = rest.attempt(Self::clock_field).filter(|minutes| *minutes < 60);
+            let is_west = rest.eat_one_of(&['+', '-'])? == '-';
+            let hours = rest.parse_short_number().filter(|hours| *hours <= 14)?;
+            let has_colon = rest.0.starts_with(':');
+            let minutes = rest.attempt(Self::parse_time_field).filter(|minutes| *minutes < 60);
             let offset = TimeDelta::minutes((hours * 60 + minutes.unwrap_or(0)).into());
-            let whole = rest.digit_count() == 0 && (colon || !west);
-            whole.then_some(if west { -offset } else { offset })
+            let is_valid = rest.digit_count() == 0 && (has_colon || !is_west);
+            is_valid.then_some(if is_west { -offset } else { offset })
         });
         offset.or(utc.map(|_| TimeDelta::zero()))
     }
 
-    /// One of these words in either case, after at most one separator.
-    fn word(&mut self, words: &[&'static str]) -> Option<&'static str> {
-        self.one_of(&DATE_SEPARATORS);
+    /// Parses one of `words`, ignoring case, after an optional separator.
+    fn parse_word(&mut self, words: &[&'static str]) -> Option<&'static str> {
+        self.eat_one_of(&DATE_SEPARATORS);
         let letters = self.0.bytes().take_while(u8::is_ascii_alphabetic).count();
-        let (found, rest) = self.0.split_at_checked(letters)?;
+        let (text, rest) = self.0.split_at_checked(letters)?;
         self.0 = rest;
-        words.iter().copied().find(|word| word.eq_ignore_ascii_case(found))
+        words.iter().copied().find(|word| word.eq_ignore_ascii_case(text))
     }
 
-    /// Runs a parser, and keeps the position if the parser fails.
+    /// Runs `parser`, and leaves the position unchanged if it fails.
     fn attempt<T>(&mut self, parser: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         let mut rest = *self;
         let value = parser(&mut rest)?;
@@ -215,18 +229,18 @@ impl Cursor<'_> {
         Some(value)
     }
 
-    fn one_of(&mut self, characters: &[char]) -> Option<char> {
+    fn eat_one_of(&mut self, characters: &[char]) -> Option<char> {
         let first = self.0.chars().next()?;
         self.0 = self.0.strip_prefix(characters)?;
         Some(first)
     }
 
-    /// Two digits, or one if no other follows.
-    fn short_number(&mut self) -> Option<u32> {
-        self.number(self.digit_count().min(2))
+    /// Parses a number of one or two digits.
+    fn parse_short_number(&mut self) -> Option<u32> {
+        self.parse_number(self.digit_count().min(2))
     }
 
-    fn number(&mut self, digits: usize) -> Option<u32> {
+    fn parse_number(&mut self, digits: usize) -> Option<u32> {
         let (number, rest) =
             self.0.split_at_checked(digits).filter(|_| self.digit_count() >= digits)?;
         self.0 = rest;
@@ -243,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_all_their_readings_and_no_others() {
+    fn parse_returns_exactly_the_valid_interpretations() {
         const INSTANT: &[&str] = &["2024-04-19 03:49:23 Instant"];
         const SECOND: &[&str] = &["2024-04-19 03:49:23 WallClock"];
         const MINUTE: &[&str] = &["2024-04-19 01:02:00 WallClock"];
@@ -281,14 +295,15 @@ mod tests {
             ("17/etcd-3.5.30-99999999.db", &[]),
         ];
         for (name, expected) in cases {
-            let text = |stamp: &Stamp| format!("{} {:?}", stamp.time.naive_utc(), stamp.precision);
+            let text =
+                |stamp: &Timestamp| format!("{} {:?}", stamp.time.naive_utc(), stamp.precision);
             assert_eq!(parse(name).iter().map(text).collect::<Vec<_>>(), expected, "{name}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn spans_are_parts_of_any_name(name in "(20[0-9]{2}|[01][0-9]|[-+:/TZ]|Dec|.){0,40}") {
+        fn spans_are_within_the_name(name in "(20[0-9]{2}|[01][0-9]|[-+:/TZ]|Dec|.){0,40}") {
             for stamp in parse(&name) {
                 assert!(name.get(stamp.span).is_some());
             }

@@ -20,15 +20,16 @@ use crate::snapshots::inspect;
 use crate::snapshots::verify::{self, VerifyOptions};
 use crate::support::stop::StopFlag;
 
-/// The keys of a source.
+/// The etcd keys of a recovery point, ready to be read.
 pub struct Keys {
-    /// Reads the keys.
+    /// The reader for the keys.
     pub source: KeySource,
     /// A name that keeps referring to the same data, unlike `latest` or `now`.
     pub label: String,
     /// Whether the keys come from a corrupt snapshot, so that some may be missing.
     pub is_corrupt: bool,
-    /// The snapshots that were listed to resolve the name, if it refers to one of them.
+    /// The snapshots that were listed to resolve the name, or `None` if the source is not a stored
+    /// snapshot.
     pub listed: Option<Vec<SnapshotId>>,
     /// The ID of the etcd cluster that was backed up, if the source records it.
     pub cluster_id: Option<ClusterId>,
@@ -39,15 +40,16 @@ impl Keys {
         Self { source, label, is_corrupt: false, listed: None, cluster_id: None }
     }
 
-    fn at_point(source: KeySource, point: &FoundMoment) -> Self {
+    fn from_point_in_time(source: KeySource, point: &FoundMoment) -> Self {
         let keys = Self::new(source, format!("@r{}", point.revision));
         Self { cluster_id: Some(point.history.cluster_id), ..keys }
     }
 }
 
 impl Resolver<'_> {
-    /// Verifies a source up to `level`. Only a snapshot in a repository has the levels below
-    /// `content`. `new_file` creates a temporary file.
+    /// Verifies a source up to `level`, using `new_file` to create any temporary file.
+    ///
+    /// The levels below `content` apply only to snapshots in a repository.
     ///
     /// # Errors
     /// Fails if the check cannot run. Corruption is a finding in the report.
@@ -60,15 +62,16 @@ impl Resolver<'_> {
     ) -> Result<VerifyReport, Error> {
         let options = VerifyOptions { level, scratch_dir: Some(self.scratch.clone()) };
         match source {
-            Source::Snapshot(open, snapshot) => {
-                let (settings, id) = (&open.settings, &snapshot.id);
+            Source::Snapshot(opened, snapshot) => {
+                let settings = &opened.settings;
+                let id = &snapshot.id;
                 let identities = if level < Level::Content {
                     Identities::none()
                 } else {
                     settings.identities()?
                 };
                 let report = verify::snapshot(
-                    &open.repository,
+                    &opened.repository,
                     &settings.config.cluster,
                     id,
                     options,
@@ -106,7 +109,7 @@ impl Resolver<'_> {
             return verify::file(path, chunks, options, &self.progress).await;
         }
 
-        // Check the stream first, so that a corrupt archive is a finding and not an error.
+        // Check the stream first, so that a corrupt compressed file is a finding and not an error.
         let content = verify::file(path, chunks, Level::Content, &self.progress).await?;
         if !content.ok {
             return Ok(VerifyReport { level, ..content });
@@ -118,7 +121,7 @@ impl Resolver<'_> {
         Ok(VerifyReport { subject: path.display().to_string(), ..report })
     }
 
-    /// Reads everything that can be read of a source. `wal_dir` applies to a data directory.
+    /// Reports the readable contents of a source. `wal_dir` applies only to a data directory.
     ///
     /// # Errors
     /// Fails if the source cannot be opened. Corruption is a finding in the report.
@@ -131,9 +134,10 @@ impl Resolver<'_> {
     ) -> Result<InspectReport, Error> {
         let progress = Arc::clone(&self.progress);
         match source {
-            Source::Snapshot(open, snapshot) => {
-                let (repository, cluster) = (&open.repository, &open.settings.config.cluster);
-                let identities = open.settings.identities()?;
+            Source::Snapshot(opened, snapshot) => {
+                let repository = &opened.repository;
+                let cluster = &opened.settings.config.cluster;
+                let identities = opened.settings.identities()?;
                 inspect::snapshot(
                     repository,
                     cluster,
@@ -174,8 +178,8 @@ impl Resolver<'_> {
         Ok(InspectReport { subject, ..report?? })
     }
 
-    /// Resolves a reference and opens its keys, after checking what can be checked cheaply: the
-    /// digest of a file, or the HashKV of a point in time.
+    /// Resolves a reference and opens its keys. Runs the inexpensive checks first: the checksum of
+    /// a file, or the HashKV of a point in time.
     pub async fn keys(&self, reference: &Reference, new_file: &MakeFile<'_>) -> Resolution<Keys> {
         let options =
             BuildOptions { history: History::All, file: new_file, progress: &self.progress };
@@ -186,8 +190,8 @@ impl Resolver<'_> {
             // No intact snapshot leads to the point in time, but the corrupt one may have the keys.
             Err(error) if has_unreadable_base(&error) => {
                 notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
-                let found = self.find(reference).await.result;
-                let keys = async { self.unchecked_keys(found?, new_file).await };
+                let source = self.find(reference).await.result;
+                let keys = async { self.unchecked_keys(source?, new_file).await };
                 keys.await.map(|keys| Keys { is_corrupt: true, ..keys })
             }
             Err(error) => Err(error),
@@ -202,15 +206,15 @@ impl Resolver<'_> {
         notices: &mut Vec<Notice>,
     ) -> Result<Keys, Error> {
         match source {
-            // An open file stays readable after its temporary name is gone.
+            // The open file stays readable after the temporary file is removed.
             Source::PointInTime(_, built) => {
-                Ok(Keys::at_point(KeySource::file(&built.written.path())?, &built.found))
+                Ok(Keys::from_point_in_time(KeySource::file(&built.written.path())?, &built.found))
             }
-            Source::Snapshot(open, snapshot) => {
-                self.unchecked_keys(Source::Snapshot(open, snapshot), new_file).await
+            Source::Snapshot(opened, snapshot) => {
+                self.unchecked_keys(Source::Snapshot(opened, snapshot), new_file).await
             }
             Source::External(fetched) => {
-                check_digest(&fetched.path(), &fetched.file.facts.name, notices).await?;
+                verify_checksum(&fetched.path(), &fetched.file.facts.name, notices).await?;
                 external_keys(&fetched)
             }
             Source::File(path) | Source::DataDirectory(path) => {
@@ -219,7 +223,7 @@ impl Resolver<'_> {
                 notices.extend(wal_notices(&path));
 
                 let plain = self.plain_file(&database, new_file).await?;
-                check_digest(&plain.path(), &label, notices).await?;
+                verify_checksum(&plain.path(), &label, notices).await?;
                 Ok(Keys::new(KeySource::file(&plain.path())?, label))
             }
         }
@@ -235,19 +239,19 @@ impl Resolver<'_> {
         new_file: &MakeFile<'_>,
     ) -> Result<Keys, Error> {
         match source {
-            Source::Snapshot(open, snapshot) => {
-                let identities = open.settings.identities()?;
-                let keys = KeySource::snapshot(&open.finder(&identities), &snapshot.id).await?;
+            Source::Snapshot(opened, snapshot) => {
+                let identities = opened.settings.identities()?;
+                let keys = KeySource::snapshot(&opened.finder(&identities), &snapshot.id).await?;
                 Ok(Keys {
                     cluster_id: snapshot.cluster_id(),
                     listed: Some(snapshot.listing.ids),
                     ..Keys::new(keys, snapshot.id.to_string())
                 })
             }
-            Source::PointInTime(open, found) => {
-                let identities = open.settings.identities()?;
-                let keys = KeySource::moment(&open.finder(&identities), &found).await?;
-                Ok(Keys::at_point(keys, &found))
+            Source::PointInTime(opened, point) => {
+                let identities = opened.settings.identities()?;
+                let keys = KeySource::moment(&opened.finder(&identities), &point).await?;
+                Ok(Keys::from_point_in_time(keys, &point))
             }
             Source::External(fetched) => external_keys(&fetched),
             Source::File(path) | Source::DataDirectory(path) => {
@@ -262,7 +266,7 @@ impl Resolver<'_> {
         PlainFile::open(path, &self.identities_for(path)?, new_file).await
     }
 
-    /// Reads the identities only if the file is encrypted.
+    /// Loads the decryption keys if the file at `path` is encrypted.
     pub(crate) fn identities_for(&self, path: &Path) -> Result<Identities, Error> {
         unpack::identities_for(path, || self.settings.identities())
     }
@@ -273,15 +277,15 @@ fn external_keys(fetched: &FetchedFile) -> Result<Keys, Error> {
     Ok(Keys::new(KeySource::file(&fetched.path())?, label))
 }
 
-/// Returns whether pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,
+/// Returns `true` if pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,
 /// because any of the keys could then be wrong.
 fn has_unreadable_base(error: &Error) -> bool {
     let Error::Damaged { source, .. } = error else { return false };
     matches!(**source, Error::Engine(EngineError::Read { .. } | EngineError::Page { .. }))
 }
 
-/// Compares a plain file with the digest at its end, if it has one.
-async fn check_digest(path: &Path, name: &str, notices: &mut Vec<Notice>) -> Result<(), Error> {
+/// Verifies a plain snapshot file against the checksum at its end, if it has one.
+async fn verify_checksum(path: &Path, name: &str, notices: &mut Vec<Notice>) -> Result<(), Error> {
     let hidden: Arc<dyn Progress> = Arc::new(Hidden);
     let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
 

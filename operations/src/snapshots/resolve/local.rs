@@ -18,14 +18,14 @@ use crate::archive::MakeFile;
 /// The path of the database within a data directory.
 pub const DATABASE: &str = "member/snap/db";
 
-/// A file that supports random access: the original, or its temporary unpacked copy.
+/// A database file that supports random access: either the original or a temporary unpacked copy.
 pub(super) enum PlainFile {
     Original(PathBuf),
     Unpacked(OutFile),
 }
 
 impl PlainFile {
-    /// Unpacks and decrypts `path` into a new file, unless it is plain already.
+    /// Decompresses and decrypts `path` into a temporary file, unless it is already a plain file.
     pub(super) async fn open(
         path: &Path,
         identities: &Identities,
@@ -55,8 +55,9 @@ impl PlainFile {
     }
 }
 
-/// Returns the database of a data directory, and any other path unchanged. Fails if etcd is running
-/// on the directory, because its database changes while it is read.
+/// Returns the database path if `path` is a data directory, and `path` itself otherwise.
+///
+/// Fails if etcd is running on the directory, because the database could change while it is read.
 pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
     if !path.is_dir() {
         return Ok(path);
@@ -67,8 +68,10 @@ pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
     Ok(path.join(DATABASE))
 }
 
-/// Reports requests that are only in the WAL beside a member's database, and damage to that WAL.
-/// `path` is a data directory, or any file. A database file need not have a WAL beside it.
+/// Returns warnings if a member's WAL is corrupt or has requests that are missing from its
+/// database.
+///
+/// `path` is a data directory or any file. A file without an adjacent WAL produces no warnings.
 pub(crate) fn wal_notices(path: &Path) -> Vec<Notice> {
     let database = if path.is_dir() { path.join(DATABASE) } else { path.to_owned() };
     let member = database.ancestors().nth(2).filter(|_| database.ends_with("snap/db"));
@@ -79,24 +82,26 @@ pub(crate) fn wal_notices(path: &Path) -> Vec<Notice> {
         return Vec::new();
     };
 
-    let left_out =
-        (requests > 0).then(|| {
-            let data_dir = member.parent().filter(|_| member.ends_with("member")).unwrap_or(member);
-            let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
-            let restore = Subcommand::Restore.args(["--file"]).value(data_dir.display());
-            NoticeKind::RestoreChangesOnlyInWal.with(message![
-            format!(
-                "The database {} does not include the last {} in its WAL. To replay the WAL, run ",
-                database.display(), counted(requests, "request")),
+    let unapplied = (requests > 0).then(|| {
+        let data_dir = member.parent().filter(|_| member.ends_with("member")).unwrap_or(member);
+        let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+        let restore = Subcommand::Restore.args(["--file"]).value(data_dir.display());
+        let text = format!(
+            "The database {} does not include the last {} in its WAL. To replay the WAL, run ",
+            database.display(),
+            counted(requests, "request")
+        );
+        NoticeKind::RestoreChangesOnlyInWal.with(message![
+            text,
             restore.args(["--data-dir", "NEW-DIR"]),
             "."
         ])
-        });
+    });
     let damaged = damage.map(|damage| {
         NoticeKind::SalvageWalDamaged.with(format!(
             "Cannot tell which writes are missing from the database: {}.",
             damage.message
         ))
     });
-    left_out.into_iter().chain(damaged).collect()
+    unapplied.into_iter().chain(damaged).collect()
 }

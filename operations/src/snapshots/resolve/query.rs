@@ -1,4 +1,4 @@
-//! Resolves a name within one repository, with the warnings about what it refers to.
+//! Resolves a snapshot name within one repository, and collects warnings about the result.
 
 use std::sync::Arc;
 
@@ -14,20 +14,20 @@ use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, Anomaly};
 use crate::support::byte_size::ByteSize;
 
-/// A name to resolve.
+/// A snapshot name to resolve, with the options for searching the change archive.
 #[derive(Debug, Clone, Copy)]
 pub struct Query<'a> {
     pub(super) name: &'a SnapshotName,
     /// The point in time to look for in the change archive.
     pub(super) point_in_time: Option<MomentName>,
-    /// The etcd cluster whose archive is searched; all of them if absent.
+    /// The etcd cluster whose change archive is searched, or `None` to search all of them.
     pub(super) cluster_id: Option<ClusterId>,
 }
 
 /// The data that a name refers to in a repository.
 #[derive(Debug)]
 pub enum Stored<P> {
-    /// A snapshot.
+    /// A full snapshot.
     Snapshot(StoredSnapshot),
     /// A revision of the change archive.
     PointInTime(P),
@@ -38,7 +38,7 @@ pub enum Stored<P> {
 pub struct StoredSnapshot {
     /// The ID of the snapshot.
     pub id: SnapshotId,
-    /// The listing in which it was found.
+    /// The repository listing in which the snapshot was found.
     pub listing: Listing,
     /// Whether the name was `latest`.
     pub(crate) is_latest: bool,
@@ -56,9 +56,9 @@ impl StoredSnapshot {
 pub struct BuildOptions<'a> {
     /// The revisions to keep.
     pub history: History,
-    /// Creates the file for the database.
+    /// The function that creates the database file.
     pub file: &'a MakeFile<'a>,
-    /// Reports the progress.
+    /// The receiver of progress updates.
     pub progress: &'a Arc<dyn Progress>,
 }
 
@@ -70,13 +70,13 @@ impl<'a> Query<'a> {
         Self { name, point_in_time, cluster_id: name.cluster_id() }
     }
 
-    /// Searches only the change archive of this etcd cluster.
+    /// Restricts the search to the change archive of the given etcd cluster.
     #[must_use]
     pub const fn in_archive_of(self, cluster_id: ClusterId) -> Self {
         Self { cluster_id: Some(cluster_id), ..self }
     }
 
-    /// Returns whether the name refers to a point in time if changes are archived.
+    /// Returns `true` if the name is looked up in the change archive before the snapshots.
     #[must_use]
     pub const fn is_point_in_time(&self) -> bool {
         self.point_in_time.is_some()
@@ -92,18 +92,18 @@ impl<'a> Query<'a> {
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<FoundMoment>, Error> {
         if let Some(point) = self.point_in_time
-            && let Some(found) = finder.find(point, self.cluster_id).await?
+            && let Some(recovery_point) = finder.find(point, self.cluster_id).await?
         {
-            // A corrupt base is reported by whatever reads it.
-            notices.extend(base_warnings(finder, &found).await.unwrap_or_default());
-            notices.extend(found.set_back_warning());
-            return Ok(Stored::PointInTime(found));
+            // Ignore a corrupt base snapshot here. The code that reads it reports the error.
+            notices.extend(base_warnings(finder, &recovery_point).await.unwrap_or_default());
+            notices.extend(recovery_point.set_back_warning());
+            return Ok(Stored::PointInTime(recovery_point));
         }
         self.snapshot(finder, notices).await.map(Stored::Snapshot)
     }
 
-    /// Like [`Self::find`], and builds the database of a point in time. Corrupt snapshots and
-    /// segments are skipped if others lead to the same revision.
+    /// Resolves the name like [`Self::find`], and also builds the database of a point in time.
+    /// Corrupt snapshots and segments are skipped if others lead to the same revision.
     ///
     /// # Errors
     /// Fails like [`Self::find`], and if the database cannot be built.
@@ -117,7 +117,7 @@ impl<'a> Query<'a> {
             && let Some(built) =
                 finder.build(point, self.cluster_id, history, file, progress).await?
         {
-            notices.extend(describe(self.name, &built));
+            notices.extend(describe_point_in_time(self.name, &built));
             notices.extend(base_warnings(finder, &built.found).await?);
             notices.extend(built.notices());
             return Ok(Stored::PointInTime(built));
@@ -151,7 +151,7 @@ impl<'a> Query<'a> {
             anomalies::of(finder.repository, &snapshot.listing, manifest, finder.now).await;
         notices.extend(anomalies.iter().map(Anomaly::notice));
         if anomalies.is_empty() && name.is_latest() {
-            // A fault in the change archive is no reason to reject a snapshot.
+            // Ignore errors, because a faulty change archive does not make the snapshot unusable.
             let archive = Finder { memory: None, ..*finder };
             let newest = archive.find(MomentName::Now, None).await.ok().flatten();
             notices.extend(newest.and_then(|newest| newest.set_back_warning()));
@@ -160,8 +160,8 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Finds a snapshot without judging its content, for commands that copy, hold or delete it. Warns
-/// about newer snapshots that have disappeared or are not trusted.
+/// Finds a snapshot without checking it for anomalies, for commands that copy, hold or delete it.
+/// Warns about newer snapshots that have disappeared or are not trusted.
 ///
 /// # Errors
 /// Fails if nothing matches, the name is ambiguous, or the repository cannot be read.
@@ -209,9 +209,12 @@ pub(crate) async fn base_warnings(
 }
 
 /// Describes which revision a name refers to, what it is built from, and how it was verified.
-fn describe(name: &SnapshotName, BuiltMoment { found, written, .. }: &BuiltMoment) -> Vec<Notice> {
-    let time = |at: DateTime<Utc>| at.format("%Y-%m-%d %H:%M:%S%.3f UTC");
-    let at = found.at.map(|at| format!(", {}", time(at))).unwrap_or_default();
+fn describe_point_in_time(
+    name: &SnapshotName,
+    BuiltMoment { found, written, .. }: &BuiltMoment,
+) -> Vec<Notice> {
+    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S%.3f UTC");
+    let time_suffix = found.at.map(|time| format!(", {}", format_time(time))).unwrap_or_default();
     let changes = if found.is_cut_back() {
         ", which was taken later".to_owned()
     } else {
@@ -220,7 +223,7 @@ fn describe(name: &SnapshotName, BuiltMoment { found, written, .. }: &BuiltMomen
         format!(" and {} of changes in {count} {noun}", ByteSize(found.changed_bytes()))
     };
     let resolved = NoticeKind::PitrResolved.with(format!(
-        "{name} resolves to revision {}{at}, built from snapshot {}{changes}",
+        "{name} resolves to revision {}{time_suffix}, built from snapshot {}{changes}",
         found.revision, found.base
     ));
 
@@ -228,10 +231,11 @@ fn describe(name: &SnapshotName, BuiltMoment { found, written, .. }: &BuiltMomen
         if next.late {
             NoticeKind::PitrNextChangeLate.with(format!(
                 "the next change was received late, at {}, and may have happened before {name}",
-                time(next.at)
+                format_time(next.at)
             ))
         } else {
-            NoticeKind::PitrNextChange.with(format!("the next change was at {}", time(next.at)))
+            NoticeKind::PitrNextChange
+                .with(format!("the next change was at {}", format_time(next.at)))
         }
     });
 

@@ -19,9 +19,10 @@ use crate::setup::settings::secondaries::{self, query_secondaries};
 /// The repository to read a name from.
 #[derive(Debug, Clone)]
 pub struct Selection {
-    /// The secondary repository, or `None` for the one of the settings.
+    /// The name of the selected secondary repository, or `None` for the primary one.
     pub secondary: Option<String>,
-    /// The name to resolve there. `latest~N` becomes an ID if it counts across repositories.
+    /// The name to resolve in that repository. `latest~N` is replaced by a snapshot ID if it was
+    /// counted across repositories.
     pub name: SnapshotName,
     /// The reason for the choice, and the repositories that could not be considered.
     pub notices: Vec<Notice>,
@@ -38,7 +39,7 @@ impl Selection {
 struct Match {
     /// The snapshot, or the base of the point in time.
     snapshot: Candidate,
-    /// The Unix time, in seconds because snapshot IDs are no more precise.
+    /// The Unix time in seconds, which is the precision of snapshot IDs.
     time: i64,
     revision: Revision,
     /// Whether the change archive covers the name exactly.
@@ -49,35 +50,37 @@ struct Match {
 
 /// The result of probing the primary repository.
 #[derive(Debug)]
-enum Primary {
+enum PrimaryResult {
     Match(Match),
-    /// It cannot be read, so it may have newer data than any other.
+    /// The repository cannot be read, so it may have newer data than the others.
     Unavailable,
     /// No snapshot matches.
     Empty,
-    /// Its change archive does not cover the name, so an older snapshot is no substitute.
+    /// The change archive does not cover the name, so an older snapshot is not a valid substitute.
     NotCovered,
-    /// It fails for a reason that another repository must not hide, such as corruption.
+    /// The lookup failed for a reason that a secondary repository must not hide, such as
+    /// corruption.
     Failed,
 }
 
 /// A secondary repository that has a match.
 #[derive(Debug)]
-struct Secondary {
+struct SecondaryMatch {
     name: String,
-    /// Whether the agents copy into it. Otherwise an unrelated etcd cluster may use the same name.
+    /// Whether the agents copy snapshots to this repository. If not, it may contain an unrelated
+    /// etcd cluster under the same name.
     is_copy_target: bool,
-    found: Match,
+    best_match: Match,
 }
 
-/// The decision between the repositories.
+/// The outcome of comparing the matches in all repositories.
 #[derive(Debug, Default)]
-struct Choice<'a> {
-    secondary: Option<&'a Secondary>,
+struct RepositoryChoice<'a> {
+    secondary: Option<&'a SecondaryMatch>,
     /// For `latest~N`, the snapshot in the combined list.
     snapshot: Option<Candidate>,
     /// Repositories whose match is newer by time and older by revision, or the reverse.
-    diverged: Vec<&'a Secondary>,
+    diverged: Vec<&'a SecondaryMatch>,
 }
 
 /// Probes all configured repositories and selects one.
@@ -89,7 +92,7 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
         return selection;
     }
 
-    // Only the times of archived changes are encrypted. A bad identity is reported later.
+    // Only the times of archived changes need decryption. A bad key is reported later.
     let needs_identities = query.is_point_in_time() && !query.name.is_now();
     let identities = needs_identities.then(|| settings.identities().ok()).flatten();
     let probe = Probe { cluster: &config.cluster, query, identities: identities.as_ref(), now };
@@ -101,10 +104,10 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
     let mut matches = Vec::new();
     for (name, reply) in replies {
         match reply {
-            Ok(found) => {
+            Ok(best_match) => {
                 let is_copied_to = config.copies().any(|copy| copy.name == name && copy.copy);
                 let is_copy_target = is_copied_to && config.has_etcd();
-                matches.push(Secondary { name, is_copy_target, found });
+                matches.push(SecondaryMatch { name, is_copy_target, best_match });
             }
             Err(error) if has_no_match(&error) => {}
             Err(error) => selection.notices.push(secondaries::not_considered(&name, &error)),
@@ -113,19 +116,22 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
 
     let choice = choose(&primary, &matches, query.name.before_latest());
     for secondary in &choice.diverged {
-        // The primary repository has already judged a snapshot that it has too.
-        let id = &secondary.found.snapshot.id;
+        // If the primary repository has this snapshot too, its ordering already accounts for it.
+        let id = &secondary.best_match.snapshot.id;
         let is_shared = match &repository {
             Some(repository) => repository.has_manifest(&config.cluster, id).await.unwrap_or(false),
             None => false,
         };
-        selection.notices.extend((!is_shared).then(|| diverged_warning(secondary)));
+        if !is_shared {
+            selection.notices.push(diverged_warning(secondary));
+        }
     }
+
     if let Some(snapshot) = choice.snapshot {
         selection.name = SnapshotName::from(snapshot.id);
     }
-    if let Some(Secondary { name, .. }) = choice.secondary {
-        let unavailable = matches!(primary, Primary::Unavailable);
+    if let Some(SecondaryMatch { name, .. }) = choice.secondary {
+        let unavailable = matches!(primary, PrimaryResult::Unavailable);
         let unavailable = unavailable.then(|| config.repository.called());
         selection.notices.push(selected_notice(query.name, name, unavailable));
         selection.secondary = Some(name.clone());
@@ -133,40 +139,45 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
     selection
 }
 
-/// Chooses the newest match, or the snapshot that is `back` places before it.
-fn choose<'a>(primary: &Primary, secondaries: &'a [Secondary], back: usize) -> Choice<'a> {
-    let own = match primary {
-        Primary::Match(found) => Some(found),
-        Primary::Failed => return Choice::default(),
-        Primary::Unavailable | Primary::Empty | Primary::NotCovered => None,
+/// Chooses the newest match, or the snapshot that is `offset` positions older.
+fn choose<'a>(
+    primary: &PrimaryResult,
+    secondaries: &'a [SecondaryMatch],
+    offset: usize,
+) -> RepositoryChoice<'a> {
+    let primary_match = match primary {
+        PrimaryResult::Match(best_match) => Some(best_match),
+        PrimaryResult::Failed => return RepositoryChoice::default(),
+        PrimaryResult::Unavailable | PrimaryResult::Empty | PrimaryResult::NotCovered => None,
     };
-    let needs_archive = matches!(primary, Primary::NotCovered);
+    let needs_archive = matches!(primary, PrimaryResult::NotCovered);
 
-    let mut choice = Choice::default();
-    let mut best = own;
+    let mut choice = RepositoryChoice::default();
+    let mut best = primary_match;
     let mut consistent = Vec::new();
     for secondary in secondaries {
-        let found = &secondary.found;
-        let is_unrelated =
-            !secondary.is_copy_target && best.is_some_and(|best| differ(best, found));
-        if is_unrelated || needs_archive && !found.is_point_in_time {
+        let secondary_match = &secondary.best_match;
+        let is_unrelated = !secondary.is_copy_target
+            && best.is_some_and(|best| are_different_clusters(best, secondary_match));
+        if is_unrelated || needs_archive && !secondary_match.is_point_in_time {
             continue;
         }
-        if best.is_some_and(|best| diverge(best, found)) {
+        if best.is_some_and(|best| have_diverged(best, secondary_match)) {
             choice.diverged.push(secondary);
             continue;
         }
-        if best.is_none_or(|best| is_newer(found, best)) {
-            best = Some(found);
+        if best.is_none_or(|best| is_newer(secondary_match, best)) {
+            best = Some(secondary_match);
             choice.secondary = Some(secondary);
         }
         consistent.push(secondary);
     }
 
     match best {
-        Some(best) if back > 0 => {
-            let (secondary, snapshot) = count_back(own, &consistent, best.cluster_id(), back);
-            Choice { secondary, snapshot, ..choice }
+        Some(best) if offset > 0 => {
+            let (secondary, snapshot) =
+                count_back(primary_match, &consistent, best.cluster_id(), offset);
+            RepositoryChoice { secondary, snapshot, ..choice }
         }
         _ => choice,
     }
@@ -175,27 +186,30 @@ fn choose<'a>(primary: &Primary, secondaries: &'a [Secondary], back: usize) -> C
 /// Finds `latest~N` among the snapshots of all repositories, counting each copy once.
 fn count_back<'a>(
     primary: Option<&Match>,
-    secondaries: &[&'a Secondary],
+    secondaries: &[&'a SecondaryMatch],
     cluster_id: Option<ClusterId>,
-    back: usize,
-) -> (Option<&'a Secondary>, Option<Candidate>) {
-    let own = primary.map_or(&[][..], |found| &found.recent);
-    let others = secondaries.iter().flat_map(|secondary| &secondary.found.recent);
-    let mut all: Vec<Candidate> = own.iter().chain(others).copied().collect();
+    offset: usize,
+) -> (Option<&'a SecondaryMatch>, Option<Candidate>) {
+    let primary_snapshots = primary.map_or(&[][..], |best_match| &best_match.recent);
+    let secondary_snapshots = secondaries.iter().flat_map(|secondary| &secondary.best_match.recent);
+    let mut snapshots: Vec<Candidate> =
+        primary_snapshots.iter().chain(secondary_snapshots).copied().collect();
     // A snapshot with a corrupt manifest has no cluster ID, and keeps its place.
-    all.retain(|snapshot| snapshot.cluster_id.is_none() || snapshot.cluster_id == cluster_id);
-    all.sort_by_key(|snapshot| snapshot.id);
-    all.dedup_by_key(|snapshot| snapshot.id);
-    newest::sort(&mut all);
+    snapshots.retain(|snapshot| snapshot.cluster_id.is_none() || snapshot.cluster_id == cluster_id);
+    snapshots.sort_by_key(|snapshot| snapshot.id);
+    snapshots.dedup_by_key(|snapshot| snapshot.id);
+    newest::sort(&mut snapshots);
 
-    let Some(wanted) = all.get(back) else { return (None, None) };
-    let has_it = |snapshots: &[Candidate]| snapshots.iter().any(|other| other.id == wanted.id);
-    let secondary = secondaries.iter().find(|secondary| has_it(&secondary.found.recent));
-    (secondary.filter(|_| !has_it(own)).copied(), Some(*wanted))
+    let Some(wanted) = snapshots.get(offset) else { return (None, None) };
+    let contains_wanted =
+        |snapshots: &[Candidate]| snapshots.iter().any(|other| other.id == wanted.id);
+    let secondary =
+        secondaries.iter().find(|secondary| contains_wanted(&secondary.best_match.recent));
+    (secondary.filter(|_| !contains_wanted(primary_snapshots)).copied(), Some(*wanted))
 }
 
 impl Match {
-    fn of_snapshot(snapshot: Candidate, recent: Vec<Candidate>) -> Self {
+    fn from_snapshot(snapshot: Candidate, recent: Vec<Candidate>) -> Self {
         // A snapshot with an unknown or future date counts as the oldest.
         let time = snapshot.taken.time().map_or(i64::MIN, |time| time.timestamp());
         Self { snapshot, time, revision: snapshot.id.revision(), is_point_in_time: false, recent }
@@ -206,49 +220,54 @@ impl Match {
     }
 }
 
-fn differ(a: &Match, b: &Match) -> bool {
+fn are_different_clusters(a: &Match, b: &Match) -> bool {
     a.cluster_id().zip(b.cluster_id()).is_some_and(|(a, b)| a != b)
 }
 
-/// Returns whether the later match has the lower revision: the cluster lost data or was rolled
-/// back in between, or a clock was wrong. Only the user can tell which one is right.
-fn diverge(a: &Match, b: &Match) -> bool {
+/// Returns `true` if the later match has the lower revision.
+///
+/// Either the cluster lost data or was rolled back in between, or a clock was wrong. Only the user
+/// can decide which match is the right one.
+fn have_diverged(a: &Match, b: &Match) -> bool {
     a.time < b.time && a.revision > b.revision || a.time > b.time && a.revision < b.revision
 }
 
-/// Compares two matches that do not diverge. An idle cluster's later snapshot is the newer one.
-fn is_newer(found: &Match, best: &Match) -> bool {
-    let are_snapshots = !found.is_point_in_time && !best.is_point_in_time;
-    found.revision > best.revision
-        || are_snapshots && found.revision == best.revision && found.time > best.time
+/// Returns `true` if `other` is newer than `best`, assuming that they have not diverged. Of two
+/// snapshots at the same revision, the later one is newer.
+fn is_newer(other: &Match, best: &Match) -> bool {
+    let are_snapshots = !other.is_point_in_time && !best.is_point_in_time;
+    other.revision > best.revision
+        || are_snapshots && other.revision == best.revision && other.time > best.time
 }
 
 fn selected_notice(name: &SnapshotName, secondary: &str, unavailable: Option<&str>) -> Notice {
-    let taken = format!("using repository {secondary} for `{name}`");
+    let summary = format!("using repository {secondary} for `{name}`");
     match unavailable {
         Some(primary) => NoticeKind::ReplicaFailover
-            .with(format!("{taken}: {primary} is unavailable and may have newer data")),
-        None => NoticeKind::ReplicaNewest.with(format!("{taken}, because it has the latest data")),
+            .with(format!("{summary}: {primary} is unavailable and may have newer data")),
+        None => {
+            NoticeKind::ReplicaNewest.with(format!("{summary}, because it has the latest data"))
+        }
     }
 }
 
-fn diverged_warning(Secondary { name, found, .. }: &Secondary) -> Notice {
+fn diverged_warning(SecondaryMatch { name, best_match, .. }: &SecondaryMatch) -> Notice {
     NoticeKind::ReplicaNotUsed.with(message![
         format!(
             "repository {name} has a different timeline, at revision {} (snapshot {}). Either the \
              cluster was rolled back or lost data, or a clock was wrong. To use that repository, \
              add ",
-            found.revision, found.snapshot.id
+            best_match.revision, best_match.snapshot.id
         ),
         Message::code(format!("--repository {name}")),
     ])
 }
 
 fn has_no_match(error: &Error) -> bool {
-    is_unknown(error) || matches!(error, Error::NotCovered { .. })
+    is_not_found(error) || matches!(error, Error::NotCovered { .. })
 }
 
-const fn is_unknown(error: &Error) -> bool {
+const fn is_not_found(error: &Error) -> bool {
     use RepositoryError::{UnknownCluster, UnknownSnapshot};
     matches!(error, Error::Repository(UnknownSnapshot { .. } | UnknownCluster { .. }))
 }
@@ -263,26 +282,29 @@ struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    async fn primary(self, settings: &Settings) -> (Primary, Option<Repository>) {
+    /// Probes the primary repository. Also returns the repository, unless it is unavailable.
+    async fn primary(self, settings: &Settings) -> (PrimaryResult, Option<Repository>) {
         let Some(repository) = secondaries::open_primary(settings).await else {
-            return (Primary::Unavailable, None);
+            return (PrimaryResult::Unavailable, None);
         };
         let primary = match self.run(&repository).await {
-            Ok(found) => Primary::Match(found),
-            Err(error) if is_unknown(&error) => Primary::Empty,
-            Err(Error::NotCovered { .. }) => Primary::NotCovered,
+            Ok(best_match) => PrimaryResult::Match(best_match),
+            Err(error) if is_not_found(&error) => PrimaryResult::Empty,
+            Err(Error::NotCovered { .. }) => PrimaryResult::NotCovered,
             Err(Error::Repository(error)) if error.store_fault().is_some() => {
-                return (Primary::Unavailable, None);
+                return (PrimaryResult::Unavailable, None);
             }
-            Err(_) => Primary::Failed,
+            Err(_) => PrimaryResult::Failed,
         };
         (primary, Some(repository))
     }
 
+    /// Returns the best match in one repository.
     async fn run(self, repository: &Repository) -> Result<Match, Error> {
         let Self { cluster, query, now, .. } = self;
-        let none = Identities::none();
-        let finder = Finder::new(repository, cluster, self.identities.unwrap_or(&none), now);
+        let no_identities = Identities::none();
+        let finder =
+            Finder::new(repository, cluster, self.identities.unwrap_or(&no_identities), now);
         let point = match query.point_in_time {
             Some(point) => Box::pin(finder.find(point, query.cluster_id)).await?,
             None => None,
@@ -303,15 +325,15 @@ impl Probe<'_> {
 
         let manifest = repository.manifest(cluster, &id).await?.manifest;
         let snapshot = Candidate::of(&manifest, listing.stored_at.get(&id).copied(), now);
-        let found = Match::of_snapshot(snapshot, recent);
+        let snapshot_match = Match::from_snapshot(snapshot, recent);
         Ok(match point {
             Some(point) => Match {
-                time: point.at.map_or(found.time, |at| at.timestamp()),
+                time: point.at.map_or(snapshot_match.time, |time| time.timestamp()),
                 revision: point.revision,
                 is_point_in_time: true,
-                ..found
+                ..snapshot_match
             },
-            None => found,
+            None => snapshot_match,
         })
     }
 }
@@ -336,57 +358,62 @@ mod tests {
     }
 
     fn snapshot(second: i64, revision: i64) -> Match {
-        Match::of_snapshot(candidate(second, revision), Vec::new())
+        Match::from_snapshot(candidate(second, revision), Vec::new())
     }
 
     fn point(second: i64, revision: i64) -> Match {
         Match { is_point_in_time: true, ..snapshot(second, revision) }
     }
 
-    fn of_other_cluster(mut found: Match) -> Match {
-        found.snapshot.cluster_id = Some(ClusterId(2));
-        found
+    fn in_other_cluster(mut best_match: Match) -> Match {
+        best_match.snapshot.cluster_id = Some(ClusterId(2));
+        best_match
     }
 
-    fn secondaries(matches: Vec<Match>) -> Vec<Secondary> {
-        let secondary = |(name, found): (&str, Match)| Secondary {
+    fn secondaries(matches: Vec<Match>) -> Vec<SecondaryMatch> {
+        let secondary = |(name, best_match): (&str, Match)| SecondaryMatch {
             name: name.to_owned(),
             is_copy_target: name == "a",
-            found,
+            best_match,
         };
         ["a", "b"].into_iter().zip(matches).map(secondary).collect()
     }
 
     #[test]
     fn the_newest_consistent_match_is_chosen() {
-        let own = || Primary::Match(snapshot(5, 5));
+        let primary_match = || PrimaryResult::Match(snapshot(5, 5));
         // The primary, the matches in a and b, the choice, and the repositories that diverge.
         let cases = [
-            (own(), vec![snapshot(4, 4), snapshot(5, 5)], "", ""),
-            (own(), vec![snapshot(6, 6)], "a", ""),
-            (own(), vec![snapshot(5, 6)], "a", ""),
-            (own(), vec![snapshot(6, 5)], "a", ""),
-            (own(), vec![point(6, 5)], "", ""),
-            (Primary::Match(point(5, 5)), vec![snapshot(6, 5)], "", ""),
-            (own(), vec![snapshot(6, 6), point(7, 7)], "b", ""),
-            (own(), vec![snapshot(7, 7), snapshot(6, 6)], "a", ""),
-            (own(), vec![snapshot(6, 1), snapshot(4, 9)], "", "ab"),
-            (own(), vec![snapshot(4, 9), snapshot(6, 6)], "b", "a"),
-            (own(), vec![of_other_cluster(snapshot(6, 6))], "a", ""),
-            (own(), vec![snapshot(5, 5), of_other_cluster(snapshot(6, 6))], "", ""),
-            (own(), vec![snapshot(5, 5), of_other_cluster(snapshot(6, 1))], "", ""),
-            (Primary::Unavailable, vec![snapshot(1, 1), snapshot(1, 1)], "a", ""),
-            (Primary::Empty, vec![snapshot(1, 1), snapshot(2, 2)], "b", ""),
-            (Primary::NotCovered, vec![snapshot(9, 9)], "", ""),
-            (Primary::NotCovered, vec![snapshot(9, 9), point(6, 6)], "b", ""),
-            (Primary::Failed, vec![snapshot(9, 9)], "", ""),
+            (primary_match(), vec![snapshot(4, 4), snapshot(5, 5)], "", ""),
+            (primary_match(), vec![snapshot(6, 6)], "a", ""),
+            (primary_match(), vec![snapshot(5, 6)], "a", ""),
+            (primary_match(), vec![snapshot(6, 5)], "a", ""),
+            (primary_match(), vec![point(6, 5)], "", ""),
+            (PrimaryResult::Match(point(5, 5)), vec![snapshot(6, 5)], "", ""),
+            (primary_match(), vec![snapshot(6, 6), point(7, 7)], "b", ""),
+            (primary_match(), vec![snapshot(7, 7), snapshot(6, 6)], "a", ""),
+            (primary_match(), vec![snapshot(6, 1), snapshot(4, 9)], "", "ab"),
+            (primary_match(), vec![snapshot(4, 9), snapshot(6, 6)], "b", "a"),
+            (primary_match(), vec![in_other_cluster(snapshot(6, 6))], "a", ""),
+            (primary_match(), vec![snapshot(5, 5), in_other_cluster(snapshot(6, 6))], "", ""),
+            (primary_match(), vec![snapshot(5, 5), in_other_cluster(snapshot(6, 1))], "", ""),
+            (PrimaryResult::Unavailable, vec![snapshot(1, 1), snapshot(1, 1)], "a", ""),
+            (PrimaryResult::Empty, vec![snapshot(1, 1), snapshot(2, 2)], "b", ""),
+            (PrimaryResult::NotCovered, vec![snapshot(9, 9)], "", ""),
+            (PrimaryResult::NotCovered, vec![snapshot(9, 9), point(6, 6)], "b", ""),
+            (PrimaryResult::Failed, vec![snapshot(9, 9)], "", ""),
         ];
         for (row, (primary, matches, chosen, diverged)) in cases.into_iter().enumerate() {
             let secondaries = secondaries(matches);
             let choice = choose(&primary, &secondaries, 0);
 
-            assert_eq!(choice.secondary.map_or("", |it| &it.name), chosen, "row {row}");
-            let names: String = choice.diverged.iter().map(|it| it.name.as_str()).collect();
+            assert_eq!(
+                choice.secondary.map_or("", |secondary| &secondary.name),
+                chosen,
+                "row {row}"
+            );
+            let names: String =
+                choice.diverged.iter().map(|secondary| secondary.name.as_str()).collect();
             assert_eq!(names, diverged, "row {row}");
         }
     }
@@ -395,16 +422,20 @@ mod tests {
     fn latest_n_counts_each_snapshot_of_all_repositories_once() {
         let listed = |seconds: &[i64]| {
             let recent: Vec<_> = seconds.iter().map(|second| candidate(*second, *second)).collect();
-            Match::of_snapshot(recent[0], recent)
+            Match::from_snapshot(recent[0], recent)
         };
-        let primary = Primary::Match(listed(&[7, 3, 2]));
+        let primary = PrimaryResult::Match(listed(&[7, 3, 2]));
         let secondaries = secondaries(vec![listed(&[9, 7, 5, 3]), listed(&[3, 1])]);
 
         let expected = [(1, "", 7), (2, "a", 5), (3, "", 3), (4, "", 2), (5, "b", 1)];
-        for (back, repository, second) in expected {
-            let choice = choose(&primary, &secondaries, back);
-            assert_eq!(choice.secondary.map_or("", |it| &it.name), repository, "latest~{back}");
-            assert_eq!(choice.snapshot.unwrap().id.time().timestamp(), second, "latest~{back}");
+        for (offset, repository, second) in expected {
+            let choice = choose(&primary, &secondaries, offset);
+            assert_eq!(
+                choice.secondary.map_or("", |secondary| &secondary.name),
+                repository,
+                "latest~{offset}"
+            );
+            assert_eq!(choice.snapshot.unwrap().id.time().timestamp(), second, "latest~{offset}");
         }
         let beyond = choose(&primary, &secondaries, 6);
         assert!(beyond.secondary.is_none() && beyond.snapshot.is_none());

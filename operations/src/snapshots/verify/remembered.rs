@@ -1,5 +1,7 @@
-//! What this machine has verified, so that a list does not call unverified what `verify` has just
-//! called good. The repository is only read by a verification: it learns nothing of this.
+//! Records in the local state which snapshots this host has verified.
+//!
+//! Verification never writes to the repository. Without this record, a listing would show a
+//! snapshot as unverified right after `verify` succeeded.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,41 +13,43 @@ use etcdr_schemas::report::{Level, VerifyReport};
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
-/// Most snapshots that are remembered; the oldest go first.
-const MOST: usize = 2000;
+/// The maximum number of snapshots in the record. The oldest ones are dropped first.
+const MAX_RECORDED_SNAPSHOTS: usize = 2000;
 
-/// The snapshots that this machine has found good at level `object` or deeper. What cannot be read
-/// is not known.
+/// Returns the snapshots that passed verification at level `object` or higher on this host. Returns
+/// an empty set if the record cannot be read.
 #[must_use]
 pub fn found_good(settings: &Settings) -> BTreeSet<SnapshotId> {
-    let read = file(settings).map(|file| state::read(&file)).transpose();
-    let found = read.unwrap_or_else(|error| {
+    let read = record_path(settings).map(|path| state::read(&path)).transpose();
+    let verified = read.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot read earlier verification results");
         None
     });
-    found.flatten().unwrap_or_default()
+    verified.flatten().unwrap_or_default()
 }
 
-/// Remembers what a verification found of a snapshot. Nothing depends on it: what cannot be written
-/// is forgotten.
+/// Records the result of verifying a snapshot. A write error is only logged, because nothing
+/// depends on the record.
 pub fn remember(settings: &Settings, id: &SnapshotId, report: &VerifyReport) {
-    let Some(file) = file(settings) else { return };
-    let mut good = found_good(settings);
+    let Some(path) = record_path(settings) else { return };
+
+    let mut verified = found_good(settings);
     let changed = match report.ok {
         true if report.level < Level::Object => false,
-        true => good.insert(*id),
-        false => good.remove(id),
+        true => verified.insert(*id),
+        false => verified.remove(id),
     };
-    while good.len() > MOST {
-        good.pop_first();
+    while verified.len() > MAX_RECORDED_SNAPSHOTS {
+        verified.pop_first();
     }
-    let written = if changed { state::write(&file, &good) } else { io::Result::Ok(()) };
+
+    let written = if changed { state::write(&path, &verified) } else { io::Result::Ok(()) };
     if let Err(error) = written {
         tracing::debug!(%error, "cannot save the verification result");
     }
 }
 
-fn file(settings: &Settings) -> Option<PathBuf> {
-    let folder = settings.state().ok().flatten()?;
-    Some(folder.pin_file().with_file_name("verified.json"))
+fn record_path(settings: &Settings) -> Option<PathBuf> {
+    let state_dir = settings.state().ok().flatten()?;
+    Some(state_dir.pin_file().with_file_name("verified.json"))
 }
