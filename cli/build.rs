@@ -1,8 +1,8 @@
-//! Tells the program which commit it is built from, where that is known: from `ETCDR_COMMIT`
-//! (`<hash> <date>`), from git, or from `commit.txt`, which `git archive` fills in.
+//! Embeds the commit hash and date in the binary, if they are available.
 //!
-//! Nothing here can fail a build. It needs neither git nor a network, and one commit gives one text
-//! wherever it is built.
+//! The sources are, in order: `ETCDR_COMMIT` (`<hash> <date>`), git, and `commit.txt`, which
+//! `git archive` fills in. This script never fails the build and requires neither git nor network
+//! access. A given commit produces the same version text on every host.
 #![allow(clippy::print_stdout, reason = "it is how a build script speaks to cargo")]
 
 use std::path::Path;
@@ -10,22 +10,27 @@ use std::path::Path;
 fn main() {
     println!("cargo::rerun-if-env-changed=ETCDR_COMMIT");
     println!("cargo::rerun-if-changed=commit.txt");
-    let said = std::env::var("ETCDR_COMMIT").ok().and_then(|text| commit(&text));
-    let archived = || std::fs::read_to_string("commit.txt").ok().and_then(|text| commit(&text));
-    let found = said.or_else(|| commit(&from_git()?)).or_else(archived);
+
+    let (hash, date) = std::env::var("ETCDR_COMMIT")
+        .ok()
+        .and_then(|text| parse_commit(&text))
+        .or_else(|| parse_commit(&commit_from_git()?))
+        .or_else(|| parse_commit(&std::fs::read_to_string("commit.txt").ok()?))
+        .unwrap_or_default();
+
     let version = std::env::var("CARGO_PKG_VERSION").unwrap_or_default();
-    let (hash, date) = found.unwrap_or_default();
     let text = match hash.get(..10) {
         Some(short) => format!("{version} ({short} {date})"),
         None => version,
     };
+
     println!("cargo::rustc-env=ETCDR_COMMIT_HASH={hash}");
     println!("cargo::rustc-env=ETCDR_COMMIT_DATE={date}");
     println!("cargo::rustc-env=ETCDR_VERSION_TEXT={text}");
 }
 
-/// Hash and date, if the text has them.
-fn commit(text: &str) -> Option<(String, String)> {
+/// Parses `<hash> <date>` into the commit hash and date. Returns `None` if either is malformed.
+fn parse_commit(text: &str) -> Option<(String, String)> {
     let (hash, date) = text.trim().split_once(' ')?;
     let is_hash = hash.len() >= 10 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_date =
@@ -33,21 +38,26 @@ fn commit(text: &str) -> Option<(String, String)> {
     (is_hash && is_date).then(|| (hash.to_owned(), date.to_owned()))
 }
 
-/// The commit that is checked out, unless the sources only lie in somebody else's repository.
-fn from_git() -> Option<String> {
-    if git(&["rev-parse", "--show-cdup"])?.trim() != "../" {
+/// Returns `<hash> <date>` for the checked-out commit. Returns `None` if git fails, or if the
+/// sources are merely a subdirectory of an unrelated git repository.
+fn commit_from_git() -> Option<String> {
+    if run_git(&["rev-parse", "--show-cdup"])?.trim() != "../" {
         return None;
     }
-    // Changes with each commit. A path that is not there would make cargo run this every time.
-    let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    if Path::new(log.trim()).exists() {
-        println!("cargo::rerun-if-changed={}", log.trim());
+
+    // The reflog changes with each commit. Watching a missing file would make cargo rerun this
+    // script on every build.
+    let reflog_path = run_git(&["rev-parse", "--git-path", "logs/HEAD"])?;
+    if Path::new(reflog_path.trim()).exists() {
+        println!("cargo::rerun-if-changed={}", reflog_path.trim());
     }
-    git(&["log", "-1", "--format=%H %cs"])
+
+    run_git(&["log", "-1", "--format=%H %cs"])
 }
 
+/// Runs git and returns its standard output, or `None` if it fails.
 #[allow(clippy::disallowed_methods, reason = "no part of the program")]
-fn git(words: &[&str]) -> Option<String> {
-    let output = std::process::Command::new("git").args(words).output().ok()?;
+fn run_git(args: &[&str]) -> Option<String> {
+    let output = std::process::Command::new("git").args(args).output().ok()?;
     output.status.success().then(|| String::from_utf8(output.stdout).ok())?
 }

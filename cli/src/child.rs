@@ -1,5 +1,7 @@
-//! Members of drills end with this process, also when it is killed: each is started by this program
-//! anew, which asks the system for that and then becomes etcd.
+//! Starts child processes through a second instance of this binary.
+//!
+//! The etcd members of a drill must exit with this process, even if it is killed. The second
+//! instance asks the kernel to enforce this, and then replaces itself with etcd.
 
 use std::process::ExitCode;
 
@@ -7,31 +9,36 @@ use etcdr_node::{ChildStarter, MemberStarter, become_child, become_member};
 
 use crate::output;
 
-/// The first argument of such a start. It is no command for people, and in no help.
-const WORD: &str = "become-child";
-/// The same for a member that outlives this process.
-const MEMBER_WORD: &str = "become-member";
+/// The first argument of an instance that executes a child process. This argument is internal and
+/// does not appear in the help.
+const BECOME_CHILD_ARG: &str = "become-child";
+/// The first argument of an instance that executes an etcd member that outlives this process.
+const BECOME_MEMBER_ARG: &str = "become-member";
 
-/// How children are started. The link leads to this program, also after an upgrade replaced it.
+/// Returns the launcher for child processes that exit with this process. `/proc/self/exe` refers to
+/// the running binary even after an upgrade has replaced its file.
 pub(crate) fn starter() -> ChildStarter {
-    ChildStarter::new("/proc/self/exe", WORD)
+    ChildStarter::new("/proc/self/exe", BECOME_CHILD_ARG)
 }
 
-/// How a member is started that people depend on.
+/// Returns the launcher for production etcd members, which outlive this process.
 pub(crate) fn member_starter() -> MemberStarter {
-    MemberStarter::new("/proc/self/exe", MEMBER_WORD)
+    MemberStarter::new("/proc/self/exe", BECOME_MEMBER_ARG)
 }
 
-/// Becomes another program where that is what this process was started for. Then it returns only
-/// when it cannot.
+/// Replaces this process with another program if the first argument requests it.
+///
+/// Returns `None` for an ordinary command line, and a failure code if the program cannot be
+/// executed.
 pub(crate) fn intercept() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
-    let word = args.next()?;
-    let error = match word.to_str()? {
-        WORD => become_child(args),
-        MEMBER_WORD => become_member(args),
+    let first_arg = args.next()?;
+    let error = match first_arg.to_str()? {
+        BECOME_CHILD_ARG => become_child(args),
+        BECOME_MEMBER_ARG => become_member(args),
         _ => return None,
     };
+
     output::say(format!("cannot start the child process: {error}"));
     Some(ExitCode::FAILURE)
 }

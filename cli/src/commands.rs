@@ -1,4 +1,4 @@
-//! The commands, one file each.
+//! Defines the command line and dispatches to the commands, each of which has its own module.
 
 mod agent;
 mod audit;
@@ -115,42 +115,48 @@ enum Command {
     Complete(complete::Args),
 }
 
-/// Commands that use no repository, or only that of their file.
-const WITHOUT_REPOSITORY: [&str; 9] =
+/// The commands that use no repository, or only the repository in their configuration file.
+const COMMANDS_WITHOUT_REPOSITORY: [&str; 9] =
     ["agent", "node", "config", "keygen", "demo", "completions", "version", "help", "man"];
-/// The flags about it.
-const OF_REPOSITORY: [&str; 5] =
+/// The IDs of the global arguments that select or access a repository.
+const REPOSITORY_ARG_IDS: [&str; 5] =
     ["repository", "named_cluster", "identity", "public_key", "store_cacert"];
 
-/// What can be typed. Flags that every command takes are not offered where they say nothing, and
-/// variables that are empty are left out.
+/// Builds the clap definition of the command line, with help at the given level of detail.
+///
+/// Repository flags are hidden for commands that do not use them, and empty environment variables
+/// are ignored.
 pub(crate) fn grammar(detail: Detail) -> clap::Command {
     let mut grammar = environment::without_empty_variables(times::everywhere(Cli::command()));
     grammar.build();
-    let grammar = shape::shaped(grammar, detail);
-    let commands = WITHOUT_REPOSITORY.into_iter();
-    let grammar =
-        commands.fold(grammar, |grammar, name| grammar.mut_subcommand(name, without_repository));
+
+    let mut grammar = shape::shaped(grammar, detail);
+    for name in COMMANDS_WITHOUT_REPOSITORY {
+        grammar = grammar.mut_subcommand(name, hide_repository_flags);
+    }
+
     shape::front(grammar, false)
 }
 
-/// What was typed. Words that were written for etcd's own tools are understood, too.
+/// Parses the arguments of this process. Command lines written for etcd's own tools are also
+/// accepted.
 pub(crate) fn typed(detail: Detail) -> Result<ArgMatches, clap::Error> {
     let grammar = grammar(detail);
-    let words = like_etcdctl::translate(&grammar, std::env::args_os().collect());
-    grammar.try_get_matches_from(words)
+    let args = like_etcdctl::translate(&grammar, std::env::args_os().collect());
+    grammar.try_get_matches_from(args)
 }
 
-fn without_repository(command: clap::Command) -> clap::Command {
-    let hidden = |arg: clap::Arg| {
-        if OF_REPOSITORY.iter().any(|id| arg.get_id() == *id) { arg.hide(true) } else { arg }
+/// Hides the repository flags in the help of `command` and its subcommands.
+fn hide_repository_flags(command: clap::Command) -> clap::Command {
+    let hide_if_repository_flag = |arg: clap::Arg| {
+        if REPOSITORY_ARG_IDS.iter().any(|id| arg.get_id() == *id) { arg.hide(true) } else { arg }
     };
-    command.mut_args(hidden).mut_subcommands(without_repository)
+    command.mut_args(hide_if_repository_flag).mut_subcommands(hide_repository_flags)
 }
 
 impl Command {
-    /// Whether settings are resolved for the command: not for those that work without, nor for
-    /// those whose subject is the file.
+    /// Returns `true` if the settings must be resolved before the command runs. The other commands
+    /// either use no settings or operate on the configuration file itself.
     const fn needs_settings(&self) -> bool {
         !matches!(
             self,
@@ -165,28 +171,28 @@ impl Command {
         )
     }
 
-    /// What was typed for this command alone, over the file.
-    fn layer(&self, over: &mut Layers) {
+    /// Adds the command-specific flags that override settings in the configuration file.
+    fn layer(&self, overrides: &mut Layers) {
         match self {
-            Self::Snapshot(command) => command.layer(over),
-            Self::Init(args) => args.layer(over),
-            Self::Audit(args) => args.layer(over),
-            Self::Drill(args) => args.layer(over),
-            Self::Undelete(args) => args.layer(over),
-            Self::Recover(_) => recover::Args::layer(over),
-            Self::Prune(args) => args.layer(over),
-            Self::Copy(args) => args.layer(over),
-            Self::Repository(command) => command.layer(over),
-            Self::Key(command) => command.layer(over),
-            Self::Stream(command) => command.layer(over),
+            Self::Snapshot(command) => command.layer(overrides),
+            Self::Init(args) => args.layer(overrides),
+            Self::Audit(args) => args.layer(overrides),
+            Self::Drill(args) => args.layer(overrides),
+            Self::Undelete(args) => args.layer(overrides),
+            Self::Recover(_) => recover::Args::layer(overrides),
+            Self::Prune(args) => args.layer(overrides),
+            Self::Copy(args) => args.layer(overrides),
+            Self::Repository(command) => command.layer(overrides),
+            Self::Key(command) => command.layer(overrides),
+            Self::Stream(command) => command.layer(overrides),
             _ => {}
         }
     }
 }
 
 impl Cli {
-    /// The priority of this process: 0 is as others, 19 the lowest. Whoever takes a snapshot gives
-    /// way to etcd.
+    /// Returns the nice value for this process, from 0 (normal priority) to 19 (lowest). Commands
+    /// that take snapshots use the configured value, so that they yield the CPU to etcd.
     pub(crate) fn nice(&self) -> u8 {
         let takes_snapshots = match &self.command {
             Command::Agent(args) => args.runs(),
@@ -198,9 +204,10 @@ impl Cli {
         if takes_snapshots { self.global.settings.config.capture.nice } else { 0 }
     }
 
-    /// How many threads drive connections, where it is not left to the number of cores. A save has
-    /// one stream, and with a second thread each chunk of it may wake the other; what computes has
-    /// threads of its own.
+    /// Returns the number of async worker threads, or `None` for one thread per core.
+    ///
+    /// A save reads a single stream, and with a second worker each chunk could wake the other
+    /// thread. CPU-bound work runs on separate threads.
     pub(crate) const fn network_threads(&self) -> Option<usize> {
         match &self.command {
             Command::Snapshot(snapshot::Command::Save(_)) => Some(1),
@@ -208,7 +215,7 @@ impl Cli {
         }
     }
 
-    /// Whether the command sets its log up itself, by its configuration.
+    /// Returns `true` if the command initializes logging itself, based on its configuration.
     pub(crate) fn logs_itself(&self) -> bool {
         match &self.command {
             Command::Agent(args) => args.runs(),
@@ -218,32 +225,32 @@ impl Cli {
         }
     }
 
-    /// Refuses flags that the command would ignore: whoever typed them believes that they count.
-    pub(crate) fn refuse_ignored(&self, typed: &ArgMatches) -> Result<(), CliError> {
+    /// Rejects flags that the command would ignore, because the user expects them to take effect.
+    pub(crate) fn refuse_ignored(&self, matches: &ArgMatches) -> Result<(), CliError> {
         match &self.command {
-            Command::Agent(args) if args.runs() => agent::refuse_ignored(typed),
-            Command::Node(args) if args.runs() => agent::refuse_ignored(typed),
-            Command::Init(args) => args.refuse_contradiction(typed),
-            Command::Snapshot(snapshot::Command::Save(args)) => args.refuse_ignored(typed),
+            Command::Agent(args) if args.runs() => agent::refuse_ignored(matches),
+            Command::Node(args) if args.runs() => agent::refuse_ignored(matches),
+            Command::Init(args) => args.refuse_contradiction(matches),
+            Command::Snapshot(snapshot::Command::Save(args)) => args.refuse_ignored(matches),
             _ => Ok(()),
         }
     }
 
-    /// Resolves the settings that the command works with.
+    /// Resolves the command's settings and stores them in `self.global`.
     pub(crate) fn settle(&mut self) -> Result<(), CliError> {
         match &self.command {
             Command::Agent(args) if args.runs() => agent::settle(&mut self.global),
             Command::Node(args) if args.runs() => agent::settle(&mut self.global),
             command if command.needs_settings() => {
-                let mut over = Layers::default();
-                command.layer(&mut over);
-                self.global.settle(over)
+                let mut overrides = Layers::default();
+                command.layer(&mut overrides);
+                self.global.settle(overrides)
             }
             _ => Ok(()),
         }
     }
 
-    /// Runs the command that was typed.
+    /// Runs the selected command and returns its exit code.
     pub(crate) async fn run(self, stop: StopFlag) -> Result<ExitCode> {
         let global = self.global;
         match self.command {
@@ -285,14 +292,14 @@ mod tests {
 
     use super::{Cli, Detail, grammar};
 
-    /// What a shell makes of an example, if it has no quotes but `"`.
-    fn words(example: &str) -> Vec<String> {
+    /// Splits an example into arguments as a shell would. Only double quotes are supported.
+    fn split_arguments(example: &str) -> Vec<String> {
         let parts = example.split('"').enumerate();
-        let of = |(number, part): (usize, &str)| match number % 2 {
+        let split_part = |(index, part): (usize, &str)| match index % 2 {
             0 => part.split_whitespace().map(str::to_owned).collect(),
             _ => vec![part.to_owned()],
         };
-        parts.flat_map(of).collect()
+        parts.flat_map(split_part).collect()
     }
 
     #[test]
@@ -300,14 +307,15 @@ mod tests {
         let root = Cli::command();
         for suggested in etcdr_schemas::Subcommand::ALL {
             let words = suggested.command().subcommand;
-            let found = words.iter().try_fold(&root, |command, word| command.find_subcommand(word));
-            assert!(found.is_some(), "{suggested:?}");
+            let subcommand =
+                words.iter().try_fold(&root, |command, word| command.find_subcommand(word));
+            assert!(subcommand.is_some(), "{suggested:?}");
             assert!(words.is_empty() || words.join(".") == suggested.code(), "{suggested:?}");
         }
     }
 
     #[test]
-    fn a_suggested_command_gets_exactly_the_global_flags_that_it_accepts() {
+    fn suggested_commands_get_only_accepted_global_flags() {
         use clap::FromArgMatches as _;
 
         let flags = [
@@ -318,6 +326,7 @@ mod tests {
             "--public-key",
             "--store-cacert",
         ];
+
         let mut checked = Vec::new();
         for suggested in etcdr_schemas::Subcommand::ALL {
             let command = suggested.command();
@@ -326,9 +335,9 @@ mod tests {
                 let words = ["etcdr"].into_iter().chain(words).chain([flag, "x"]);
                 // Some commands cannot be parsed without their arguments.
                 let Ok(matches) = Cli::command().try_get_matches_from(words) else { continue };
-                let refused = Cli::from_arg_matches(&matches).unwrap().refuse_ignored(&matches);
+                let result = Cli::from_arg_matches(&matches).unwrap().refuse_ignored(&matches);
                 assert_eq!(
-                    refused.is_err(),
+                    result.is_err(),
                     crate::agent_flags::rejects(&command, flag),
                     "{command} {flag}"
                 );
@@ -339,27 +348,32 @@ mod tests {
     }
 
     #[test]
-    fn the_examples_of_the_help_can_be_typed() {
-        fn examples(command: &clap::Command) -> Vec<String> {
-            let own = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
-            let own = own.replace("\\\n", " ");
-            let own = own.lines().filter(|line| line.starts_with("  etcdr ")).map(str::to_owned);
-            own.chain(command.get_subcommands().flat_map(examples)).collect()
+    fn help_examples_parse() {
+        fn collect_examples(command: &clap::Command) -> Vec<String> {
+            let own_examples =
+                command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+            let own_examples = own_examples.replace("\\\n", " ");
+            let own_examples =
+                own_examples.lines().filter(|line| line.starts_with("  etcdr ")).map(str::to_owned);
+            own_examples.chain(command.get_subcommands().flat_map(collect_examples)).collect()
         }
-        let examples = examples(&Cli::command());
+
+        let examples = collect_examples(&Cli::command());
         assert!(examples.len() > 20, "{examples:#?}");
         for example in examples {
-            let typed = example.split(" > ").next().unwrap();
-            if let Err(error) = grammar(Detail::Short).try_get_matches_from(words(typed)) {
+            let command_line = example.split(" > ").next().unwrap();
+            if let Err(error) =
+                grammar(Detail::Short).try_get_matches_from(split_arguments(command_line))
+            {
                 panic!("{example}\n{error}");
             }
         }
     }
 
-    /// Flags have no defaults of their own, or they would win over the file; their help names
-    /// those of the configuration.
+    /// A flag must not have a clap default, which would override the configuration file. Its help
+    /// shows the default of the corresponding setting instead.
     #[test]
-    fn the_help_of_a_flag_shows_the_default_of_its_key() {
+    fn flag_help_shows_default_of_its_setting() {
         let defaults = serde_json::to_value(Config::default()).unwrap();
         let cases = [
             (&["snapshot", "save"][..], "endpoints", "/etcd/endpoint"),
@@ -379,6 +393,7 @@ mod tests {
                 words.iter().fold(&command, |command, word| command.find_subcommand(word).unwrap());
             let flag = command.get_arguments().find(|flag| flag.get_id() == id).unwrap();
             assert!(flag.get_default_values().is_empty(), "--{id} would win over the file");
+
             let default = defaults.pointer(key).unwrap();
             let text = default.as_str().map_or_else(|| default.to_string(), str::to_owned);
             let help = flag.get_help().unwrap().to_string().replace('`', "");
@@ -388,14 +403,14 @@ mod tests {
         }
     }
 
-    /// Returns a command and all commands below it.
+    /// Returns `command` and all of its subcommands, recursively.
     fn with_descendants(command: &clap::Command) -> Vec<clap::Command> {
         let descendants = command.get_subcommands().flat_map(with_descendants);
         std::iter::once(command.clone()).chain(descendants).collect()
     }
 
     #[test]
-    fn the_short_help_of_every_command_fits_two_screens() {
+    fn short_help_fits_two_screens() {
         const COLUMNS: usize = 80;
         const MAX_LINES: usize = 48;
 
@@ -407,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn the_long_help_of_every_command_has_all_its_flags() {
+    fn long_help_lists_all_flags() {
         for mut command in with_descendants(&grammar(Detail::Full)) {
             let help = command.render_help().to_string();
             let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());

@@ -1,4 +1,4 @@
-//! Finds and reads the configuration file, and reports what is wrong with it.
+//! Finds, reads and validates the configuration file.
 
 use std::path::{Path, PathBuf};
 
@@ -16,47 +16,57 @@ use crate::layers::Layers;
 use crate::options::Global;
 use crate::{context, output};
 
-/// The name of a configuration that is found without being named.
-const NAME: &str = "etcdr.yaml";
+/// The name of the configuration file in the default locations.
+const CONFIG_FILE_NAME: &str = "etcdr.yaml";
 
-/// Where the configuration is searched when no file is named. One beside the program comes before
-/// that of the machine: both were brought there together.
-fn places() -> impl Iterator<Item = PathBuf> {
-    let folders = [Some(PathBuf::new()), context::program_folder(), Some("/etc/etcdr".into())];
-    folders.into_iter().flatten().map(|folder| folder.join(NAME))
+/// Returns the default paths of the configuration file, in search order.
+///
+/// A file next to the binary takes precedence over the host-wide file, because it was installed
+/// together with that binary.
+fn default_paths() -> impl Iterator<Item = PathBuf> {
+    let directories = [Some(PathBuf::new()), context::program_folder(), Some("/etc/etcdr".into())];
+    directories.into_iter().flatten().map(|directory| directory.join(CONFIG_FILE_NAME))
 }
 
 impl Global {
-    /// The file to read: the one that was named, else the first of the usual places that has one.
+    /// Returns the configuration file that the user specified, or else the first default path at
+    /// which a file exists.
     pub(crate) fn config_path(&self) -> Option<PathBuf> {
-        let usual = || places().find(|path| path.is_file());
-        self.config.clone().or_else(usual)
+        self.config.clone().or_else(|| default_paths().find(|path| path.is_file()))
     }
 
-    /// Resolves the settings of a command: what was typed for it, over the file where there is one,
-    /// over the defaults.
-    pub(crate) fn settle(&mut self, mut over: Layers) -> Result<(), CliError> {
-        self.layer(&mut over);
+    /// Resolves the settings of a command. Flags and environment variables override the
+    /// configuration file, if there is one, and the file overrides the defaults.
+    pub(crate) fn settle(&mut self, mut overrides: Layers) -> Result<(), CliError> {
+        self.layer(&mut overrides);
+
         let path = self.config_path();
         let mut document = match &path {
-            Some(path) => read(path).map_err(|problems| invalid(path, &problems))?,
+            Some(path) => {
+                read_config_document(path).map_err(|problems| invalid(path, &problems))?
+            }
             None => Document::default(),
         };
-        let config = config::resolve(document.value.take(), &over.values, Runner::Command);
-        let mut config = config.map_err(|refused| match (refused, &path) {
+
+        let config = config::resolve(document.value.take(), &overrides.values, Runner::Command);
+        let mut config = config.map_err(|error| match (error, &path) {
             (Refused::File(problems), Some(path)) => invalid(path, &document.located(problems)),
-            (Refused::File(problems) | Refused::Typed(problems), _) => mistyped(&problems),
+            (Refused::File(problems) | Refused::Typed(problems), _) => {
+                invalid_flag_error(&problems)
+            }
         })?;
-        withhold(&mut config);
+        redact_misplaced_secrets(&mut config);
         self.cluster = config.cluster.clone();
+
         let variables = context::store_variables();
         let watch =
             if self.quiet { StoreWatch::default() } else { StoreWatch::new(output::store_waits) };
         let user_state = context::user_state();
+
         *self.settings = Settings {
             config,
             variables,
-            typed: over.only,
+            typed: overrides.only,
             watch,
             user_state,
             ..Settings::default()
@@ -65,37 +75,42 @@ impl Global {
     }
 }
 
-/// Reads the configuration of an agent, for which only the file counts, or gives every problem that
-/// is found at once.
+/// Loads an agent's configuration from the file alone, without overrides. On failure, returns all
+/// problems at once.
 pub(crate) fn of_agent(path: &Path) -> Result<Config, Vec<Problem>> {
-    resolved(&mut read(path)?)
+    resolve_agent_config(&mut read_config_document(path)?)
 }
 
-/// As [`of_agent`], with everything that an agent makes of it.
+/// Loads an agent's configuration like [`of_agent`], then checks it and builds the agent's
+/// settings.
 pub(crate) fn settings_of_agent(path: &Path) -> Result<Settings, Vec<Problem>> {
-    let mut document = read(path)?;
-    let checked = configuration::check(resolved(&mut document)?, context::store_variables());
-    checked.map_err(|problems| document.located(problems))
+    let mut document = read_config_document(path)?;
+    let config = resolve_agent_config(&mut document)?;
+    configuration::check(config, context::store_variables())
+        .map_err(|problems| document.located(problems))
 }
 
-fn resolved(document: &mut Document) -> Result<Config, Vec<Problem>> {
+/// Resolves an agent's configuration from `document`, whose value is consumed.
+fn resolve_agent_config(document: &mut Document) -> Result<Config, Vec<Problem>> {
     let config = config::resolve(document.value.take(), &[], Runner::Agent);
-    let mut config = config.map_err(|refused| match refused {
+    let mut config = config.map_err(|error| match error {
         Refused::File(problems) | Refused::Typed(problems) => document.located(problems),
     })?;
-    withhold(&mut config);
+    redact_misplaced_secrets(&mut config);
     Ok(config)
 }
 
-/// Refuses an identity among the arguments: every user of this machine can see those.
-pub(crate) fn refuse_identity(typed: &ArgMatches) -> Result<(), CliError> {
-    let mut typed = typed;
-    while let Some((_, inner)) = typed.subcommand() {
-        typed = inner;
+/// Rejects a decryption key that was passed directly to `--identity`, because every user on this
+/// host can see command-line arguments.
+pub(crate) fn refuse_identity(matches: &ArgMatches) -> Result<(), CliError> {
+    let mut matches = matches;
+    while let Some((_, subcommand_matches)) = matches.subcommand() {
+        matches = subcommand_matches;
     }
-    let by_hand = typed.value_source("identity") == Some(ValueSource::CommandLine);
-    let given = typed.get_raw("identity").into_iter().flatten();
-    if by_hand && given.filter_map(|value| value.to_str()).any(Identities::is_one) {
+
+    let is_on_command_line = matches.value_source("identity") == Some(ValueSource::CommandLine);
+    let values = matches.get_raw("identity").into_iter().flatten();
+    if is_on_command_line && values.filter_map(|value| value.to_str()).any(Identities::is_one) {
         return Err(CliError::usage(
             "--identity expects a file path, but was given the decryption key itself; command-line \
              arguments are visible to all users of this host",
@@ -107,10 +122,12 @@ pub(crate) fn refuse_identity(typed: &ArgMatches) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Takes out of a configuration what stands where the file of a secret is expected and is no name
-/// of a file: it may be the secret itself, and a missing file is named in logs, on pages and in
-/// reports. What takes its place says so there. An identity itself is meant, and stays.
-fn withhold(config: &mut Config) {
+/// Replaces the values that should be paths of secret files but do not look like paths.
+///
+/// Such a value may be the secret itself, and the path of a missing file appears in logs, status
+/// pages and reports. The replacement text explains the problem there. An inline decryption key in
+/// `restore.identities` is supported, and is left unchanged.
+fn redact_misplaced_secrets(config: &mut Config) {
     let Config { etcd, repository, repositories, restore, drills, notify, watch, agent, .. } =
         config;
     let mut files = vec![
@@ -123,61 +140,64 @@ fn withhold(config: &mut Config) {
         ("watch.heartbeat_url_file", &mut watch.heartbeat_url_file),
         ("agent.admin.key", &mut agent.admin.key),
     ];
-    let copies = repositories.iter_mut().map(|one| &mut one.credentials_file);
-    files.extend(copies.map(|file| ("repositories[].credentials_file", file)));
-    let files = files.into_iter().filter_map(|(key, file)| Some((key, file.as_mut()?)));
+    let replica_files = repositories.iter_mut().map(|replica| &mut replica.credentials_file);
+    files.extend(replica_files.map(|file| ("repositories[].credentials_file", file)));
+
+    let files = files.into_iter().filter_map(|(setting, file)| Some((setting, file.as_mut()?)));
     let identities = restore.identities.iter_mut().filter(|text| !Identities::is_one(text));
     let identities = identities.map(|file| ("restore.identities (--identity)", file));
-    for (key, file) in files.chain(identities) {
-        if !names_file(file) {
+
+    for (setting, file) in files.chain(identities) {
+        if !looks_like_file_path(file) {
             secrets::remember(file);
             *file = format!(
-                "<value of {key}, hidden because it is not a file path and may be a secret>"
+                "<value of {setting}, hidden because it is not a file path and may be a secret>"
             );
         }
     }
 }
 
-/// Whether a text is the name of a file, though there may be none.
-fn names_file(text: &str) -> bool {
-    const ENDS: [&str; 12] = [
+/// Returns `true` if `text` looks like a file path. The file does not have to exist.
+fn looks_like_file_path(text: &str) -> bool {
+    const KNOWN_EXTENSIONS: [&str; 12] = [
         "age", "conf", "crt", "env", "json", "key", "pass", "password", "pem", "txt", "url", "yaml",
     ];
     let path = Path::new(text);
     if text.contains(char::is_control) || text.contains("://") {
         return false;
     }
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let end = path.extension().and_then(|end| end.to_str());
+
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    let extension = path.extension().and_then(|extension| extension.to_str());
     path.exists()
-        || folder.is_some_and(Path::exists) && secrets::hide_in_answer(text) == text
+        || directory.is_some_and(Path::exists) && secrets::hide_in_answer(text) == text
         || path.is_absolute() && secrets::hide_in_answer(text) == text
-        || end.is_some_and(|end| ENDS.contains(&end))
+        || extension.is_some_and(|extension| KNOWN_EXTENSIONS.contains(&extension))
 }
 
-/// What a file of etcd's own, which the configuration names, says; or why it says nothing.
+/// Reads the etcd configuration file that etcdr's own configuration refers to.
 pub(crate) fn document_of(path: &Path) -> Result<serde_json::Value, Vec<Problem>> {
-    let at =
+    let to_problems =
         |error: DocumentError| vec![Problem::new(path.display().to_string(), error.to_string())];
-    Document::read(path).map(|document| document.value).map_err(at)
+    Document::read(path).map(|document| document.value).map_err(to_problems)
 }
 
-/// The file of the configuration, with the values that its keys take.
-fn read(path: &Path) -> Result<Document, Vec<Problem>> {
-    let whole = |error: DocumentError| vec![Problem::new("", error.to_string())];
-    let mut document = Document::read(path).map_err(whole)?;
+/// Reads the configuration file and converts each value to the type that its setting expects.
+fn read_config_document(path: &Path) -> Result<Document, Vec<Problem>> {
+    let to_problems = |error: DocumentError| vec![Problem::new("", error.to_string())];
+    let mut document = Document::read(path).map_err(to_problems)?;
     let value = document.value.take();
     document.value = config::understood(value, &|path| document.text(path));
     Ok(document)
 }
 
-/// The error for a value that was typed and cannot be used.
-fn mistyped(problems: &[Problem]) -> CliError {
+/// Creates the error for invalid values that were passed as flags.
+fn invalid_flag_error(problems: &[Problem]) -> CliError {
     let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     CliError::usage(lines.join("; "), "Correct or remove the flag.")
 }
 
-/// The error when there is none.
+/// Creates the error for a missing configuration file.
 pub(crate) fn missing() -> CliError {
     CliError {
         what: "no configuration file found".into(),
@@ -191,7 +211,7 @@ pub(crate) fn missing() -> CliError {
     }
 }
 
-/// The error for a configuration that cannot be used.
+/// Creates the error for a configuration file that has `problems`.
 pub(crate) fn invalid(path: &Path, problems: &[Problem]) -> CliError {
     let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     CliError {
@@ -213,10 +233,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_files_are_told_from_secrets() {
+    fn file_paths_are_distinguished_from_secrets() {
         for text in ["/etc/etcdr/identity.txt", "/nowhere", "nowhere.key", "./src/x", "src", "../x"]
         {
-            assert!(names_file(text), "{text}");
+            assert!(looks_like_file_path(text), "{text}");
         }
         for text in [
             "pass-word-1234",
@@ -228,7 +248,7 @@ mod tests {
             "RWRTY0IyAAAA",
             "",
         ] {
-            assert!(!names_file(text), "{text}");
+            assert!(!looks_like_file_path(text), "{text}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What the commands need from outside: the clock, randomness, the environment, key files, the
-//! repository.
+//! Provides the external inputs of the commands: the clock, randomness, the environment, key files
+//! and the repository.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,18 +15,18 @@ use crate::exit::CliError;
 use crate::failure::{Context as _, Failure, Result};
 use crate::options::Global;
 
-/// Version of this tool, as manifests and receipts record it.
+/// The version of etcdr, as recorded in snapshot manifests and receipts.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The same for people, with the commit where it is known.
+/// The version of etcdr for display, including the commit if it is known.
 pub(crate) const VERSION_TEXT: &str = env!("ETCDR_VERSION_TEXT");
 
-/// The time.
+/// Returns the current time.
 #[expect(clippy::disallowed_methods, reason = "the one place that asks the clock")]
 pub(crate) fn now() -> DateTime<Utc> {
     Utc::now()
 }
 
-/// Random bytes from the operating system.
+/// Returns `N` random bytes from the operating system.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
@@ -35,18 +35,19 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Random text of `2 * N` hex digits.
+/// Returns a random string of `2 * N` hex digits.
 pub(crate) fn random_hex<const N: usize>() -> Result<String> {
     Ok(random::<N>()?.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// The path from the root, for commands that are pasted elsewhere. Links are not followed.
+/// Makes `path` absolute without resolving symbolic links, so that a printed command works in any
+/// directory.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path)
         .with_context(|| format!("cannot determine the absolute path of {}", path.display()))
 }
 
-/// Runs blocking work on a thread that may block.
+/// Runs `work` on tokio's blocking thread pool and returns its result.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
@@ -57,7 +58,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 impl Global {
-    /// The repository's location.
+    /// Returns the location of the repository, or a usage error if no repository is specified.
     pub(crate) fn location(&self) -> Result<Location> {
         if !self.names_repository() {
             return Err(CliError::usage(
@@ -70,18 +71,20 @@ impl Global {
         Ok(self.settings.location()?)
     }
 
-    /// Whether flags, environment or file name a repository.
+    /// Returns `true` if a flag, an environment variable or the configuration file specifies a
+    /// repository.
     pub(crate) fn names_repository(&self) -> bool {
         !self.settings.config.repository.url.is_empty()
     }
 
-    /// Opens the repository. With a public key, manifests that it does not vouch for are refused.
+    /// Opens the repository. If a public key is configured, snapshot manifests without a valid
+    /// signature are rejected.
     pub(crate) async fn open(&self) -> Result<Repository> {
         self.location()?;
         Ok(self.settings.open().await?)
     }
 
-    /// Opens the repository that keeps reports of drills and audits.
+    /// Opens the repository that stores drill and audit reports.
     pub(crate) async fn open_reports(&self) -> Result<Repository> {
         if !self.names_repository() {
             self.location()?;
@@ -89,68 +92,72 @@ impl Global {
         Ok(self.settings.open_reports().await?)
     }
 
-    /// Opens the repository to delete from it, or to change its keys. A further one that is another
-    /// one of the configuration under a second name is refused.
+    /// Opens the repository for a command that deletes objects or changes keys. Rejects a secondary
+    /// repository that is an alias of another configured repository.
     pub(crate) async fn open_distinct(&self) -> Result<Repository> {
         self.location()?;
         let instance = random_hex::<8>()?;
         Ok(alias::open_distinct(&self.settings, by(&instance), now()).await?)
     }
 
-    /// Identities that decrypt, from all files named.
+    /// Loads the decryption keys from all configured key files.
     pub(crate) fn identities(&self) -> Result<Identities> {
         Ok(self.settings.identities()?)
     }
 }
 
-/// Who tries a store, by random text of this run.
+/// Identifies this command as the writer of a storage backend probe. `instance` is a random ID for
+/// this run.
 pub(crate) const fn by(instance: &str) -> By<'_> {
     By { instance, agent: "a command" }
 }
 
-/// The user's own folder for what a machine remembers, where the environment says one.
+/// Returns the current user's directory for local state, or `None` if the environment does not
+/// specify one.
 pub(crate) fn user_state() -> Option<PathBuf> {
-    user_folder("XDG_STATE_HOME", ".local/state")
+    etcdr_user_dir("XDG_STATE_HOME", ".local/state")
 }
 
-/// Where what was read from a store is kept for the next command; `None` without a home.
+/// Returns the directory that caches repository data between commands, or `None` if the user has no
+/// home directory.
 pub(crate) fn cache() -> Option<PathBuf> {
-    user_folder("XDG_CACHE_HOME", ".cache")
+    etcdr_user_dir("XDG_CACHE_HOME", ".cache")
 }
 
-/// etcdr's part of a folder of the user.
-fn user_folder(variable: &str, below_home: &str) -> Option<PathBuf> {
-    Some(user_root(variable, below_home)?.join("etcdr"))
+/// Returns the `etcdr` subdirectory of the XDG base directory in `variable`.
+fn etcdr_user_dir(variable: &str, home_subdir: &str) -> Option<PathBuf> {
+    Some(user_root(variable, home_subdir)?.join("etcdr"))
 }
 
-/// A folder that a variable names, or else that lies below the home.
-pub(crate) fn user_root(variable: &str, below_home: &str) -> Option<PathBuf> {
-    let folder = |name: &str| {
+/// Returns the XDG base directory in `variable`, or else `home_subdir` under `$HOME`. Variables
+/// that contain a relative path are ignored.
+pub(crate) fn user_root(variable: &str, home_subdir: &str) -> Option<PathBuf> {
+    let dir_from_env = |name: &str| {
         environment::variable(name).map(PathBuf::from).filter(|path| path.is_absolute())
     };
-    folder(variable).or_else(|| Some(folder("HOME")?.join(below_home)))
+    dir_from_env(variable).or_else(|| Some(dir_from_env("HOME")?.join(home_subdir)))
 }
 
-/// The folder of this program.
+/// Returns the directory that contains the running binary.
 pub(crate) fn program_folder() -> Option<PathBuf> {
     Some(std::env::current_exe().ok()?.parent()?.to_owned())
 }
 
-/// The environment variables that concern object stores.
+/// Returns the environment variables that configure object storage backends.
 pub(crate) fn store_variables() -> BTreeMap<String, String> {
-    let ours = ["AWS_", "GOOGLE_", "AZURE_"];
-    // A variable of somebody else's may be no text at all; of ours, what is no text is refused by
-    // its name when a store needs it.
+    let prefixes = ["AWS_", "GOOGLE_", "AZURE_"];
+    // Unrelated variables may not be valid UTF-8. A storage variable with an invalid value is
+    // rejected, by name, only when a backend needs it.
     std::env::vars_os()
         .filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            let is_ours = ours.iter().any(|prefix| name.starts_with(prefix));
-            is_ours.then(|| (name, value.to_string_lossy().into_owned()))
+            let is_storage_variable = prefixes.iter().any(|prefix| name.starts_with(prefix));
+            is_storage_variable.then(|| (name, value.to_string_lossy().into_owned()))
         })
         .collect()
 }
 
-/// Content of a new repository's `etcdr.json`.
+/// Creates the contents of `etcdr.json` for a new repository.
 pub(crate) fn new_repository(recipients: Vec<String>, unencrypted: bool) -> Result<RepositoryInfo> {
     Ok(RepositoryInfo {
         format: etcdr_schemas::repository::FORMAT,

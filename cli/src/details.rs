@@ -1,13 +1,13 @@
 //! Decides whether a command prints internal details and routine notes.
 //!
-//! By default, a command prints its result, its warnings and the next step. `--wide` adds the rest.
-//! So do JSON and YAML output, because some notes appear only on stderr.
+//! By default, a command prints its result, its warnings and the next step. `--wide` adds the
+//! details. JSON and YAML output also enable them, because some notes appear only on stderr.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use etcdr_schemas::{Notice, NoticeKind};
 
-/// Notes that need no action, or that repeat the result. A note about safety does not belong here.
+/// The notes that need no action or that repeat the result. Do not add notes about safety.
 const ROUTINE_NOTES: [NoticeKind; 8] = [
     NoticeKind::PitrChecksumsVerified,
     NoticeKind::PitrHashVerified,
@@ -20,19 +20,19 @@ const ROUTINE_NOTES: [NoticeKind; 8] = [
     NoticeKind::RestoreOwner,
 ];
 
-static ARE_SHOWN: AtomicBool = AtomicBool::new(false);
+static SHOW_DETAILS: AtomicBool = AtomicBool::new(false);
 
 /// Turns the details on for the rest of the process.
 pub(crate) fn show() {
-    ARE_SHOWN.store(true, Ordering::Relaxed);
+    SHOW_DETAILS.store(true, Ordering::Relaxed);
 }
 
-/// Returns whether details are printed.
+/// Returns `true` if internal details and routine notes are printed.
 pub(crate) fn are_shown() -> bool {
-    ARE_SHOWN.load(Ordering::Relaxed)
+    SHOW_DETAILS.load(Ordering::Relaxed)
 }
 
-/// Returns whether a notice is left out of the output. A warning never is.
+/// Returns `true` if `notice` is omitted from the output. Warnings are never omitted.
 pub(crate) fn hides(notice: &Notice) -> bool {
     !are_shown() && !notice.is_warning() && ROUTINE_NOTES.iter().any(|kind| notice.is(*kind))
 }
@@ -47,7 +47,7 @@ mod tests {
     fn only_routine_notes_are_hidden() {
         assert!(hides(&NoticeKind::RestoreBuildTime.with("")));
 
-        let about_safety = [
+        let safety_notes = [
             NoticeKind::RestoreHashCheckSkipped,
             NoticeKind::RestoreLaterChanges,
             NoticeKind::RestoreRawDatabase,
@@ -56,7 +56,7 @@ mod tests {
             NoticeKind::RestoreWalInside,
             NoticeKind::RestoreWalMoved,
         ];
-        for kind in about_safety {
+        for kind in safety_notes {
             assert!(!hides(&kind.with("")), "{kind:?}");
         }
         for kind in NoticeKind::ALL {

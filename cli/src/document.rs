@@ -1,5 +1,5 @@
-//! A YAML file as people write it: what it says, where each value stands, and the text of values
-//! for which YAML has a meaning of its own.
+//! Parses a hand-written YAML file, and records the line of each value and the original text of
+//! numbers and booleans.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,28 +12,29 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 use serde_json::{Map, Value};
 use serde_saphyr::Spanned;
 
-/// Upper bound of a file, in bytes.
-const MAX_SIZE: u64 = 1 << 20;
-/// Most values that lie in one another: five are used.
+/// The maximum size of a YAML file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The maximum nesting depth of a YAML file. The configuration uses five levels.
 const MAX_DEPTH: usize = 16;
 
-/// A document that was read.
+/// A parsed YAML file with the source location of each value.
 #[derive(Debug, Default)]
 pub(crate) struct Document {
-    /// What it says; null for a file in which nothing is said.
+    /// The parsed contents, or null if the file is empty or contains only comments.
     pub(crate) value: Value,
-    /// The line of each value, by its path: `schedules[0].cron`.
-    lines: BTreeMap<String, u64>,
-    /// What stands in the file for numbers and switches that are written otherwise: `08`, `no`.
-    texts: BTreeMap<String, String>,
+    /// The line number of each value, keyed by a path such as `schedules[0].cron`.
+    line_numbers: BTreeMap<String, u64>,
+    /// The original text of numbers and booleans in a non-canonical form, such as `08` or `no`,
+    /// keyed by path.
+    original_texts: BTreeMap<String, String>,
 }
 
-/// Why a file is no document.
+/// An error that occurs while reading or parsing a YAML file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DocumentError {
     #[error("cannot read the file: {0}")]
     Read(#[from] io::Error),
-    #[error("the file is larger than {MAX_SIZE} bytes")]
+    #[error("the file is larger than {MAX_FILE_BYTES} bytes")]
     TooLarge,
     #[error("the file is not valid UTF-8")]
     NotText,
@@ -41,7 +42,8 @@ pub(crate) enum DocumentError {
     Yaml(#[from] serde_saphyr::Error),
 }
 
-/// What is wrong, and where. The lines after that draw the place, which one line cannot.
+/// Returns the first line of a YAML error, which has its cause and position. The other lines are a
+/// source excerpt that does not fit in a one-line message.
 fn first_line(error: &impl ToString) -> String {
     let text = error.to_string();
     let line = text.lines().next().unwrap_or_default();
@@ -49,187 +51,211 @@ fn first_line(error: &impl ToString) -> String {
 }
 
 impl Document {
+    /// Reads and parses the YAML file at `path`.
     pub(crate) fn read(path: &Path) -> Result<Self, DocumentError> {
         let mut bytes = Vec::new();
-        File::open(path)?.take(MAX_SIZE + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > MAX_SIZE {
+        File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(DocumentError::TooLarge);
         }
         Self::parse(&String::from_utf8(bytes).map_err(|_| DocumentError::NotText)?)
     }
 
     fn parse(text: &str) -> Result<Self, DocumentError> {
-        let text = plain(text);
+        let text = normalize_whitespace(text);
         let mut document = Self::default();
-        // A file of comments only is the defaults.
-        let says = |line: &str| !line.is_empty() && !line.starts_with('#') && line != "---";
-        if text.lines().map(str::trim).any(says) {
+
+        // A file that contains only comments selects the defaults.
+        let has_content = |line: &str| !line.is_empty() && !line.starts_with('#') && line != "---";
+        if text.lines().map(str::trim).any(has_content) {
             let budget = serde_saphyr::budget! { max_depth: MAX_DEPTH };
             let options = serde_saphyr::options! { budget: budget };
             let root: Node = serde_saphyr::from_str_with_options(&text, options)?;
-            document.value = document.keep(root, &text, &mut String::new());
+            document.value = document.convert_node(root, &text, &mut String::new());
         }
         Ok(document)
     }
 
-    /// What stands in the file for the value at a path, where the value does not tell it.
+    /// Returns the original text of the number or boolean at `path`, if it differs from the
+    /// canonical form of the parsed value.
     pub(crate) fn text(&self, path: &str) -> Option<String> {
-        self.texts.get(path).cloned()
+        self.original_texts.get(path).cloned()
     }
 
-    /// The problems with the lines that they are about.
+    /// Appends the line number to each problem whose path can be located in the file.
     pub(crate) fn located(&self, problems: Vec<Problem>) -> Vec<Problem> {
-        let with_line = |problem: Problem| match self.line(&problem.path) {
-            Some(line) => Problem { what: format!("{} (line {line})", problem.what), ..problem },
+        let with_line = |problem: Problem| match self.line_number(&problem.path) {
+            Some(line_number) => {
+                Problem { what: format!("{} (line {line_number})", problem.what), ..problem }
+            }
             None => problem,
         };
         problems.into_iter().map(with_line).collect()
     }
 
-    /// The line of a value; of one that is missing, that of the nearest value that it belongs to.
-    fn line(&self, path: &str) -> Option<u64> {
+    /// Returns the line number of the value at `path`. If that value is missing, returns the line
+    /// of its nearest ancestor.
+    fn line_number(&self, path: &str) -> Option<u64> {
         let mut path = path;
         loop {
-            if let Some(line) = self.lines.get(path) {
-                return Some(*line);
+            if let Some(line_number) = self.line_numbers.get(path) {
+                return Some(*line_number);
             }
             path = path.get(..path.rfind(['.', '['])?)?;
         }
     }
 
-    fn keep(&mut self, node: Node, file: &str, path: &mut String) -> Value {
-        let length = path.len();
+    /// Converts `node` to JSON, and records the line numbers and original text of its values.
+    ///
+    /// `path` is the path of `node`. It is extended for each child and restored afterward.
+    fn convert_node(&mut self, node: Node, source: &str, path: &mut String) -> Value {
+        let path_len = path.len();
         let Spanned { value, referenced, defined } = node;
-        if length > 0 {
-            self.lines.entry(path.clone()).or_insert(referenced.line());
+        if path_len > 0 {
+            self.line_numbers.entry(path.clone()).or_insert(referenced.line());
         }
+
         match value {
-            Content::One(value) => {
-                let written = written(&value, file, defined);
-                self.texts.extend(written.map(|text| (path.clone(), text)));
+            NodeContent::Scalar(value) => {
+                if let Some(text) = non_canonical_text(&value, source, defined) {
+                    self.original_texts.insert(path.clone(), text);
+                }
                 value
             }
-            Content::List(items) => {
-                let items = items.into_iter().enumerate().map(|(at, item)| {
-                    path.push_str(&format!("[{at}]"));
-                    let item = self.keep(item, file, path);
-                    path.truncate(length);
-                    item
-                });
-                Value::Array(items.collect())
+            NodeContent::List(items) => {
+                let mut array = Vec::with_capacity(items.len());
+                for (index, item) in items.into_iter().enumerate() {
+                    path.push_str(&format!("[{index}]"));
+                    array.push(self.convert_node(item, source, path));
+                    path.truncate(path_len);
+                }
+                Value::Array(array)
             }
-            Content::Fields(fields) => {
-                let fields =
-                    fields.into_iter().map(|(Spanned { value: name, referenced, .. }, inner)| {
-                        path.push_str(if length == 0 { "" } else { "." });
-                        path.push_str(&name);
-                        self.lines.insert(path.clone(), referenced.line());
-                        let inner = self.keep(inner, file, path);
-                        path.truncate(length);
-                        (name, inner)
-                    });
-                Value::Object(fields.collect::<Map<_, _>>())
+            NodeContent::Mapping(fields) => {
+                let mut object = Map::new();
+                for (Spanned { value: name, referenced, .. }, child) in fields {
+                    path.push_str(if path_len == 0 { "" } else { "." });
+                    path.push_str(&name);
+                    self.line_numbers.insert(path.clone(), referenced.line());
+                    object.insert(name, self.convert_node(child, source, path));
+                    path.truncate(path_len);
+                }
+                Value::Object(object)
             }
         }
     }
 }
 
-/// What stands in the file for a number or a switch, if it is another text than that of its value.
-fn written(value: &Value, file: &str, at: serde_saphyr::Location) -> Option<String> {
+/// Returns the source text of a number or boolean, if it differs from the canonical form of
+/// `value`.
+fn non_canonical_text(
+    value: &Value,
+    source: &str,
+    location: serde_saphyr::Location,
+) -> Option<String> {
     if !matches!(value, Value::Number(_) | Value::Bool(_)) {
         return None;
     }
-    let (start, length) = (at.span().byte_offset()?, at.span().byte_len()?);
-    let (start, length) = (usize::try_from(start).ok()?, usize::try_from(length).ok()?);
-    let text = file.get(start..start.checked_add(length)?)?.trim();
-    let one = !text.is_empty() && !text.contains(char::is_whitespace);
-    let own = value.to_string();
-    (one && text != own).then(|| text.to_owned())
+
+    let start = usize::try_from(location.span().byte_offset()?).ok()?;
+    let length = usize::try_from(location.span().byte_len()?).ok()?;
+    let text = source.get(start..start.checked_add(length)?)?.trim();
+
+    let is_single_token = !text.is_empty() && !text.contains(char::is_whitespace);
+    let canonical = value.to_string();
+    (is_single_token && text != canonical).then(|| text.to_owned())
 }
 
-/// The text with the line ends and blanks of YAML: old Macs end lines with a carriage return, and
-/// what is copied from a page has blanks that never break. Within a word they may be meant.
-fn plain(text: &str) -> String {
+/// Removes a byte order mark, and converts line endings and non-breaking spaces for the YAML
+/// parser.
+///
+/// Classic Mac OS ends lines with a carriage return, and text copied from a web page may contain
+/// non-breaking spaces. A non-breaking space inside a word is kept, because it may be intentional.
+fn normalize_whitespace(text: &str) -> String {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
     if !text.contains('\u{a0}') {
         return text;
     }
-    let mut plain = String::with_capacity(text.len());
+
+    let mut normalized = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     while let Some(char) = chars.next() {
-        let begins = plain.ends_with(|c: char| c.is_whitespace() || ":-,[{".contains(c));
-        let ends = chars.peek().is_none_or(|c| c.is_whitespace());
-        let blank = char == '\u{a0}' && (plain.is_empty() || begins || ends);
-        plain.push(if blank { ' ' } else { char });
+        let starts_token = normalized.ends_with(|c: char| c.is_whitespace() || ":-,[{".contains(c));
+        let ends_token = chars.peek().is_none_or(|c| c.is_whitespace());
+        let is_separator =
+            char == '\u{a0}' && (normalized.is_empty() || starts_token || ends_token);
+        normalized.push(if is_separator { ' ' } else { char });
     }
-    plain
+    normalized
 }
 
-type Node = Spanned<Content>;
+/// A YAML node with its source location.
+type Node = Spanned<NodeContent>;
 
-enum Content {
-    One(Value),
+/// The contents of a YAML node.
+enum NodeContent {
+    Scalar(Value),
     List(Vec<Node>),
-    Fields(Vec<(Spanned<String>, Node)>),
+    Mapping(Vec<(Spanned<String>, Node)>),
 }
 
-impl<'de> Deserialize<'de> for Content {
+impl<'de> Deserialize<'de> for NodeContent {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ContentVisitor)
+        deserializer.deserialize_any(NodeContentVisitor)
     }
 }
 
-struct ContentVisitor;
+struct NodeContentVisitor;
 
-impl<'de> Visitor<'de> for ContentVisitor {
-    type Value = Content;
+impl<'de> Visitor<'de> for NodeContentVisitor {
+    type Value = NodeContent;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a scalar, a list or a mapping")
     }
 
-    fn visit_bool<E: Error>(self, value: bool) -> Result<Content, E> {
-        Ok(Content::One(value.into()))
+    fn visit_bool<E: Error>(self, value: bool) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(value.into()))
     }
 
-    fn visit_i64<E: Error>(self, value: i64) -> Result<Content, E> {
-        Ok(Content::One(value.into()))
+    fn visit_i64<E: Error>(self, value: i64) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(value.into()))
     }
 
-    fn visit_u64<E: Error>(self, value: u64) -> Result<Content, E> {
-        Ok(Content::One(value.into()))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(value.into()))
     }
 
-    fn visit_f64<E: Error>(self, value: f64) -> Result<Content, E> {
-        Ok(Content::One(value.into()))
+    fn visit_f64<E: Error>(self, value: f64) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(value.into()))
     }
 
-    fn visit_str<E: Error>(self, value: &str) -> Result<Content, E> {
-        Ok(Content::One(value.into()))
+    fn visit_str<E: Error>(self, value: &str) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(value.into()))
     }
 
-    fn visit_unit<E: Error>(self) -> Result<Content, E> {
-        Ok(Content::One(Value::Null))
+    fn visit_unit<E: Error>(self) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(Value::Null))
     }
 
-    fn visit_none<E: Error>(self) -> Result<Content, E> {
-        Ok(Content::One(Value::Null))
+    fn visit_none<E: Error>(self) -> Result<NodeContent, E> {
+        Ok(NodeContent::Scalar(Value::Null))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Content, A::Error> {
-        let mut all = Vec::new();
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<NodeContent, A::Error> {
+        let mut nodes = Vec::new();
         while let Some(item) = items.next_element()? {
-            all.push(item);
+            nodes.push(item);
         }
-        Ok(Content::List(all))
+        Ok(NodeContent::List(nodes))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Content, A::Error> {
-        let mut all = Vec::new();
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<NodeContent, A::Error> {
+        let mut entries = Vec::new();
         while let Some(field) = fields.next_entry()? {
-            all.push(field);
+            entries.push(field);
         }
-        Ok(Content::Fields(all))
+        Ok(NodeContent::Mapping(entries))
     }
 }
 
@@ -240,12 +266,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_have_their_lines_and_the_text_that_yaml_would_change() {
+    fn parse_records_line_numbers_and_original_text() {
         let text = "# one\ncluster: no\nschedules:\n  - name: a\n    cron: '@daily'\n  - name: 08\n\
                     retention: {keep_daily: 7, keep_last: 1_0}\nx: &x 3.10\ny: *x\n";
         let document = Document::parse(text).unwrap();
         assert_eq!(document.value["schedules"][0], json!({"name": "a", "cron": "@daily"}));
-        for (path, line) in [
+        for (path, line_number) in [
             ("cluster", 2),
             ("schedules", 3),
             ("schedules[0].name", 4),
@@ -254,9 +280,9 @@ mod tests {
             ("schedules[1].jitter", 6),
             ("retention.keep_last", 7),
         ] {
-            assert_eq!(document.line(path), Some(line), "{path}");
+            assert_eq!(document.line_number(path), Some(line_number), "{path}");
         }
-        assert_eq!(document.line("nowhere"), None);
+        assert_eq!(document.line_number("nowhere"), None);
         for (path, text) in [
             ("cluster", Some("no")),
             ("x", Some("3.10")),
@@ -271,8 +297,8 @@ mod tests {
     }
 
     #[test]
-    fn ends_of_lines_and_blanks_of_other_programs_are_read() {
-        let meant = json!({"cluster": "a b", "stream": {"enabled": true}, "l": ["x"]});
+    fn parse_accepts_foreign_line_endings_and_non_breaking_spaces() {
+        let expected = json!({"cluster": "a b", "stream": {"enabled": true}, "l": ["x"]});
         let text = "cluster: a b\nstream:\n  enabled: true\nl:\n- x\n";
         let forms = [
             text.to_owned(),
@@ -285,23 +311,23 @@ mod tests {
             text.replace('\n', "\u{a0}\n"),
         ];
         for text in forms {
-            assert_eq!(Document::parse(&text).unwrap().value, meant, "{text:?}");
+            assert_eq!(Document::parse(&text).unwrap().value, expected, "{text:?}");
         }
-        let inside = Document::parse("a: x\u{a0}y").unwrap();
-        assert_eq!(inside.value["a"], "x\u{a0}y");
+        let inside_word = Document::parse("a: x\u{a0}y").unwrap();
+        assert_eq!(inside_word.value["a"], "x\u{a0}y");
     }
 
-    /// A megabyte at most, whatever it unfolds to.
+    /// Each document is around a megabyte or less, but exceeds the size, nesting or alias limit.
     #[test]
-    fn documents_that_unfold_or_nest_without_end_are_refused() {
-        let unfolding: String = ('b'..'m')
+    fn read_rejects_alias_bombs_deep_nesting_and_oversized_files() {
+        let alias_bomb: String = ('b'..'m')
             .zip('a'..'l')
-            .map(|(name, before)| {
-                format!("{name}: &{name} [{}]\n", format!("*{before},").repeat(9))
+            .map(|(name, previous)| {
+                format!("{name}: &{name} [{}]\n", format!("*{previous},").repeat(9))
             })
             .collect();
         let documents = [
-            ("aliases", format!("a: &a [x,x,x,x,x,x,x,x,x]\n{unfolding}")),
+            ("aliases", format!("a: &a [x,x,x,x,x,x,x,x,x]\n{alias_bomb}")),
             ("lists", format!("a: {}", "[".repeat(1_000_000))),
             ("maps", "{a: ".repeat(250_000)),
             ("dashes", "- ".repeat(500_000)),

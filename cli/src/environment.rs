@@ -1,37 +1,45 @@
-//! Environment variables: an empty one is as good as none, and what stands around a value is no
-//! part of it.
+//! Reads environment variables, treating empty values as unset and trimming surrounding whitespace.
 
 use std::ffi::OsString;
 
 use clap::builder::Resettable;
 
-/// An environment variable that is not empty.
+/// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.
 pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Variables of ours and of etcdctl's that have line ends or spaces around their values, as what
-/// comes from a file often has, without them. Those of the stores are trimmed where they are used.
+/// Returns the `ETCDR_*` and `ETCDCTL_*` variables that need trimming, with their trimmed values.
+///
+/// Values that come from files often have surrounding spaces or newlines. Storage backend variables
+/// are trimmed where they are used.
 pub(crate) fn corrected() -> Vec<(OsString, String)> {
-    let trimmed = |(name, value): (OsString, OsString)| {
-        let ours = name.to_str()?;
-        if !ours.starts_with("ETCDR_") && !ours.starts_with("ETCDCTL_") {
+    let trim_variable = |(name, value): (OsString, OsString)| {
+        let name_text = name.to_str()?;
+        if !name_text.starts_with("ETCDR_") && !name_text.starts_with("ETCDCTL_") {
             return None;
         }
         let value = value.to_str()?;
-        // A password may begin or end with a space, and not with a line end.
-        let secret = ours == "ETCDCTL_PASSWORD" || ours == "ETCDCTL_USER";
-        let around = |c: char| {
-            if secret { matches!(c, '\n' | '\r') } else { c.is_whitespace() || c == '\u{feff}' }
+
+        // A password may start or end with a space, but not with a line break.
+        let may_contain_password = name_text == "ETCDCTL_PASSWORD" || name_text == "ETCDCTL_USER";
+        let is_padding = |c: char| {
+            if may_contain_password {
+                matches!(c, '\n' | '\r')
+            } else {
+                c.is_whitespace() || c == '\u{feff}'
+            }
         };
-        let trimmed = value.trim_matches(around).to_owned();
+
+        let trimmed = value.trim_matches(is_padding).to_owned();
         (trimmed.len() < value.len()).then_some((name, trimmed))
     };
-    std::env::vars_os().filter_map(trimmed).collect()
+
+    std::env::vars_os().filter_map(trim_variable).collect()
 }
 
-/// Takes the variables that are empty out of a command and its subcommands: `VAR=` is how scripts
-/// and manifests leave something out.
+/// Makes `command` and its subcommands ignore empty environment variables. Scripts and Kubernetes
+/// manifests use `VAR=` to leave a value unset.
 pub(crate) fn without_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &clap::Arg| {
         let value = arg.get_env().and_then(std::env::var_os);

@@ -1,4 +1,4 @@
-//! Prints errors on stderr; the only place that turns them into exit codes.
+//! Prints errors to stderr and converts them into exit codes. No other module does this conversion.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -18,18 +18,22 @@ use crate::failure::Failure;
 use crate::options::OutputFormat;
 use crate::{agent_flags, output};
 
-/// An error of the command line itself: what was typed, or what it found.
+/// An error raised by the `cli` crate itself, such as invalid usage.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub(crate) struct CliError {
+    /// The description of the problem, printed after `error:`.
     pub(crate) what: String,
+    /// The statement of which data is unaffected, printed after `safe:`.
     pub(crate) safe: Cow<'static, str>,
+    /// The advice for the user, printed after `next:`.
     pub(crate) next: Message,
+    /// The exit code of the process.
     pub(crate) code: ExitCode,
 }
 
 impl CliError {
-    /// What was typed cannot be done.
+    /// Creates an error for an invalid command line, with `next` as the advice.
     pub(crate) fn usage(what: impl Into<String>, next: impl Into<Message>) -> Self {
         Self {
             what: what.into(),
@@ -46,7 +50,7 @@ impl Diagnose for CliError {
     }
 }
 
-/// The error after a panic, whose own words are in the log line above it.
+/// Creates the error to report after a panic. The panic message has already been logged.
 pub(crate) fn unexpected() -> CliError {
     CliError {
         what: "internal error; see the log line above for details".to_owned(),
@@ -57,21 +61,24 @@ pub(crate) fn unexpected() -> CliError {
     }
 }
 
-/// Reports an error and gives the exit code. A reader that closed our stdout is not an error.
-/// `typed` are the flags of every command that were typed for this one.
+/// Prints `error` to stderr and returns the exit code for it.
+///
+/// `global_flags` are added to the commands that the advice suggests. If the reader of stdout
+/// closed the pipe, the command counts as successful.
 pub(crate) fn report(
     error: &Failure,
     format: OutputFormat,
-    typed: &[GlobalFlag],
+    global_flags: &[GlobalFlag],
 ) -> process::ExitCode {
     if error.is::<output::ReaderGone>() {
         return process::ExitCode::from(ExitCode::Done as u8);
     }
-    // `etcdr help`.
+    // `etcdr help` returns its output as a clap error.
     if let Some(help) = error.downcast_ref() {
         return not_understood(help);
     }
-    let report = explain(error, typed);
+
+    let report = explain(error, global_flags);
     let code = report.exit_code;
     if format == OutputFormat::Table {
         output::say(format!("error: {}", report.error));
@@ -83,31 +90,32 @@ pub(crate) fn report(
     process::ExitCode::from(code)
 }
 
-/// The end of a command that a signal has stopped and that does not end by itself.
+/// A handle that exits the process when a command does not finish in time after a signal.
 #[derive(Clone)]
 pub(crate) struct Interruption {
     format: OutputFormat,
-    typed: Vec<GlobalFlag>,
-    /// Whether the command has ended by itself, and says so.
-    over: Arc<Mutex<bool>>,
+    global_flags: Vec<GlobalFlag>,
+    /// Whether the command has finished and will report its own result.
+    is_finished: Arc<Mutex<bool>>,
 }
 
 impl Interruption {
-    pub(crate) fn new(format: OutputFormat, typed: Vec<GlobalFlag>) -> Self {
-        Self { format, typed, over: Arc::default() }
+    pub(crate) fn new(format: OutputFormat, global_flags: Vec<GlobalFlag>) -> Self {
+        Self { format, global_flags, is_finished: Arc::default() }
     }
 
-    /// The command has ended: what it reports counts.
+    /// Records that the command has finished, so that its own result is reported.
     pub(crate) fn over(&self) {
-        *self.over.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_finished.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
-    /// Ends the process, unless the command has ended by itself.
+    /// Reports the interruption and exits the process, unless the command has already finished.
     pub(crate) fn now(&self) {
-        // Held to the end, so that only one of the two speaks.
-        let over = self.over.lock().unwrap_or_else(PoisonError::into_inner);
-        if !*over {
-            report(&Interrupted.into(), self.format, &self.typed);
+        // The lock is held until the process exits, so that the command cannot also report a
+        // result.
+        let is_finished = self.is_finished.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*is_finished {
+            report(&Interrupted.into(), self.format, &self.global_flags);
             process::exit(ExitCode::Interrupted as i32);
         }
     }
@@ -116,18 +124,19 @@ impl Interruption {
 /// A global flag that the user passed, such as `--repository usb`.
 #[derive(Debug, Clone)]
 pub(crate) struct GlobalFlag {
-    /// The flag, with its dashes.
+    /// The flag name, including the leading dashes.
     name: String,
     value: String,
 }
 
-/// Adds the user's global flags to the suggested commands, which would otherwise work on another
-/// repository or cluster. A flag that a command already has takes precedence.
+/// Adds the user's global flags to the suggested commands, which would otherwise operate on a
+/// different repository or cluster. A flag that a command already has takes precedence.
 fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
     advice.edit_commands(|command| {
         if !command.takes_global_flags {
             return;
         }
+
         let accepted = flags.iter().filter(|flag| !agent_flags::rejects(command, &flag.name));
         let missing: Vec<_> = accepted.filter(|flag| !command.has_flag(&flag.name)).collect();
         for flag in missing {
@@ -136,13 +145,15 @@ fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
     })
 }
 
-/// The flags of every command that are typed in a command line, and that decide what it works on.
+/// Returns the global flags on the command line that select the configuration, repository, cluster
+/// and keys.
 pub(crate) fn typed(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
-    let mut typed = Vec::new();
     let mut matches = matches;
-    while let Some((_, inner)) = matches.subcommand() {
-        matches = inner;
+    while let Some((_, subcommand_matches)) = matches.subcommand() {
+        matches = subcommand_matches;
     }
+
+    let mut flags = Vec::new();
     for name in ["config", "repository", "cluster", "identity", "public_key", "store_cacert"] {
         let id = if name == "cluster" { "named_cluster" } else { name };
         if matches.value_source(id) != Some(clap::parser::ValueSource::CommandLine) {
@@ -151,48 +162,50 @@ pub(crate) fn typed(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
         let flag = name.replace('_', "-");
         for value in matches.get_raw(id).into_iter().flatten() {
             let value = value.to_string_lossy().into_owned();
-            typed.push(GlobalFlag { name: format!("--{flag}"), value });
+            flags.push(GlobalFlag { name: format!("--{flag}"), value });
         }
     }
-    typed
+    flags
 }
 
-/// Reports an error in a command line that could not be parsed, in the format that it asks for.
+/// Reports an error for a command line that could not be parsed, in the output format that the
+/// command line requests.
 pub(crate) fn report_before_parsing(error: CliError) -> process::ExitCode {
-    report(&error.into(), wanted_format(std::env::args_os().skip(1)), &[])
+    report(&error.into(), requested_format(std::env::args_os().skip(1)), &[])
 }
 
-/// Reports that the command line is not understood, or prints the help that was asked for. Where
-/// JSON or YAML was asked for, the error has that form too.
+/// Reports a clap parse error, or prints the requested help. If the command line requests JSON or
+/// YAML, the error is machine-readable too.
 pub(crate) fn not_understood(error: &clap::Error) -> process::ExitCode {
-    let format = wanted_format(std::env::args_os().skip(1));
+    let format = requested_format(std::env::args_os().skip(1));
     if !error.use_stderr() || format == OutputFormat::Table {
-        // A reader that is gone is no error of the command line.
+        // A closed pipe is not a command-line error, so write errors are ignored.
         match hide(&error.render().to_string()) {
             Cow::Borrowed(_) => _ = error.print(),
             Cow::Owned(text) => output::say_exactly(text.trim_end()),
         }
         return process::ExitCode::from(error.exit_code().try_into().unwrap_or(1));
     }
+
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
-    let what = text.split("\n\n").next().unwrap_or_default();
-    let what = what.split_whitespace().collect::<Vec<_>>().join(" ");
-    report_before_parsing(CliError::usage(what, "Run the command with --help to see its usage."))
+    let summary = text.split("\n\n").next().unwrap_or_default();
+    let summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
+    report_before_parsing(CliError::usage(summary, "Run the command with --help to see its usage."))
 }
 
-/// The form of the output that was asked for, in words that are not understood as a whole.
-fn wanted_format(words: impl Iterator<Item = OsString>) -> OutputFormat {
+/// Finds the requested output format in arguments that clap could not parse.
+fn requested_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
     let mut format = OutputFormat::Table;
-    let mut words = words.map(|word| word.to_string_lossy().into_owned());
-    while let Some(word) = words.next() {
-        let value = match word.as_str() {
+    let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
+    while let Some(arg) = args.next() {
+        let value = match arg.as_str() {
             "--" => break,
-            "--output" => words.next(),
+            "--output" => args.next(),
             long if long.starts_with("--") => long.strip_prefix("--output=").map(str::to_owned),
             // `-o json`, `-ojson`, `-o=json`, `-qo json`.
             short if short.starts_with('-') => match short.split_once('o') {
-                Some((before, "")) if before.chars().all(|c| "-q".contains(c)) => words.next(),
+                Some((before, "")) if before.chars().all(|c| "-q".contains(c)) => args.next(),
                 Some((before, value)) if before.chars().all(|c| "-q".contains(c)) => {
                     Some(value.trim_start_matches('=').to_owned())
                 }
@@ -207,71 +220,73 @@ fn wanted_format(words: impl Iterator<Item = OsString>) -> OutputFormat {
     format
 }
 
-/// The exit code that an error ends the process with.
+/// Returns the exit code for `error`.
 pub(crate) fn code(error: &Failure) -> ExitCode {
     error.diagnosis.code
 }
 
-/// What happened, what is safe, and what to do next.
-pub(crate) fn explain(error: &Failure, typed: &[GlobalFlag]) -> ErrorReport {
-    let found = &error.diagnosis;
-    let advice = with_global_flags(as_sentence(&found.advice()), typed);
+/// Builds the report for `error`: what happened, what is safe and what to do next.
+pub(crate) fn explain(error: &Failure, global_flags: &[GlobalFlag]) -> ErrorReport {
+    let diagnosis = &error.diagnosis;
+    let advice = with_global_flags(as_sentence(&diagnosis.advice()), global_flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
-        error: sentence(error),
-        safe: capital(&found.safe),
+        error: join_causes(error),
+        safe: capital(&diagnosis.safe),
         next,
         next_parts,
-        exit_code: found.code as u8,
+        exit_code: diagnosis.code as u8,
     }
 }
 
-/// Whether a repository is at fault, and not what was typed or this machine.
+/// Returns `true` if `error` was caused by a repository, rather than by the command line or this
+/// host.
 pub(crate) fn is_of_repository(error: &Failure) -> bool {
     use etcdr_operations::Error::{FurtherMissing, Repository};
-    let ours = |cause: &(dyn Error + 'static)| cause.is::<etcdr_repository::Error>();
-    let inside = |cause: &(dyn Error + 'static)| {
-        cause.downcast_ref().and_then(carried).is_some_and(|inner| ours(inner))
+    let is_repository_error = |cause: &(dyn Error + 'static)| cause.is::<etcdr_repository::Error>();
+    let wraps_repository_error = |cause: &(dyn Error + 'static)| {
+        cause.downcast_ref().and_then(carried).is_some_and(|inner| is_repository_error(inner))
     };
     matches!(error.downcast_ref(), Some(Repository(_) | FurtherMissing { .. }))
-        || error.chain().any(|cause| ours(cause) || inside(cause))
+        || error.chain().any(|cause| is_repository_error(cause) || wraps_repository_error(cause))
 }
 
-/// A text of a library as a sentence: with a capital, unless it begins with a name or a command,
-/// and with a full stop.
+/// Formats `text` as a sentence. Adds a final period, and capitalizes the first word unless it is a
+/// name or a command.
 pub(crate) fn capital(text: &str) -> String {
     as_sentence(&text.to_owned().into()).to_string()
 }
 
-/// Like [`capital`], for a message.
+/// Formats `message` as a sentence, in the same way as [`capital`].
 pub(crate) fn as_sentence(message: &Message) -> Message {
     let mut parts = message.parts().to_vec();
     if let Some(MessagePart::Text(text)) = parts.first_mut() {
-        *text = capitalized(text);
+        *text = capitalize_first_word(text);
     }
 
-    let needs_full_stop = match parts.last() {
+    let needs_period = match parts.last() {
         Some(MessagePart::Text(text)) => {
             text.ends_with(|last: char| last.is_alphanumeric() || last == ')' || last == '`')
         }
         Some(MessagePart::Code(_) | MessagePart::Command(_)) => true,
         None => false,
     };
-    Message::from_iter(parts).then(if needs_full_stop { "." } else { "" })
+    Message::from_iter(parts).then(if needs_period { "." } else { "" })
 }
 
-fn capitalized(text: &str) -> String {
-    let first = text.split(' ').next().unwrap_or_default();
-    let is_name = first.starts_with("etcd") || first.contains(['/', ':', '.', '_', '-']);
+/// Capitalizes the first letter of `text`, unless the first word looks like a name or a path.
+fn capitalize_first_word(text: &str) -> String {
+    let first_word = text.split(' ').next().unwrap_or_default();
+    let is_name = first_word.starts_with("etcd") || first_word.contains(['/', ':', '.', '_', '-']);
     let mut chars = text.chars();
     match chars.next() {
-        Some(head) if !is_name => head.to_uppercase().chain(chars).collect(),
+        Some(first_char) if !is_name => first_char.to_uppercase().chain(chars).collect(),
         _ => text.to_owned(),
     }
 }
 
-/// All causes in one line; a cause that is already in the text is left out.
-fn sentence(error: &Failure) -> String {
+/// Joins the causes of `error` into one line, omitting any cause that the line already contains.
+fn join_causes(error: &Failure) -> String {
     let mut text = String::new();
     for cause in error.chain() {
         let cause = cause.to_string();
@@ -294,17 +309,17 @@ mod tests {
 
         let flags = [("--config", "c.yaml"), ("--repository", "usb"), ("--cluster", "my prod")]
             .map(|(name, value)| GlobalFlag { name: name.into(), value: value.into() });
-        let all = "--config c.yaml --repository usb --cluster 'my prod'";
+        let all_flags = "--config c.yaml --repository usb --cluster 'my prod'";
         let cases = [
-            (message!["Run ", Subcommand::Audit], format!("Run `etcdr audit {all}`.")),
-            // Different wording, with an unbalanced backtick before the command.
+            (message!["Run ", Subcommand::Audit], format!("Run `etcdr audit {all_flags}`.")),
+            // The wording does not matter, even with an unbalanced backtick before the command.
             (
                 message!["try ` or ", Subcommand::Audit, "!"],
-                format!("Try ` or `etcdr audit {all}`!"),
+                format!("Try ` or `etcdr audit {all_flags}`!"),
             ),
             (
                 message![Subcommand::SnapshotList, " and ", Message::code("etcdctl x")],
-                format!("`etcdr snapshot list {all}` and `etcdctl x`."),
+                format!("`etcdr snapshot list {all_flags}` and `etcdctl x`."),
             ),
             (
                 message![Subcommand::Init.args(["--repository", "b", "--config=d.yaml"])],
@@ -313,9 +328,9 @@ mod tests {
             (message![Subcommand::Keygen], "`etcdr keygen`.".to_owned()),
             // The agent reads everything else from its configuration file.
             (message![Subcommand::Agent], "`etcdr agent --config c.yaml`.".to_owned()),
-            (message![Subcommand::AgentResume], format!("`etcdr agent resume {all}`.")),
+            (message![Subcommand::AgentResume], format!("`etcdr agent resume {all_flags}`.")),
             (message![Subcommand::ConfigExample], "`etcdr config example`.".to_owned()),
-            // A name that the user chose.
+            // Plain text, such as a name that the user chose, is never modified.
             (message!["Delete `etcdr audit`."], "Delete `etcdr audit`.".to_owned()),
         ];
 
@@ -329,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_of_errors_is_found_in_words_that_are_not_understood() {
+    fn output_format_is_found_in_unparsable_arguments() {
         let cases = [
             ("verify nosuch", OutputFormat::Table),
             ("verify nosuch -o json", OutputFormat::Json),
@@ -342,9 +357,9 @@ mod tests {
             ("verify --repository json", OutputFormat::Table),
             ("verify -- -o json", OutputFormat::Table),
         ];
-        for (words, format) in cases {
-            let words = words.split(' ').map(OsString::from);
-            assert_eq!(wanted_format(words.clone()), format, "{words:?}");
+        for (args, format) in cases {
+            let args = args.split(' ').map(OsString::from);
+            assert_eq!(requested_format(args.clone()), format, "{args:?}");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! The error of a command. `?` takes only errors that can say their exit code and advice, and asks
-//! them at once: no list of types has to know them.
+//! The error type of all commands.
+//!
+//! `?` accepts only errors that implement [`Diagnose`], and records their exit code and advice
+//! during the conversion. As a result, no central list of error types is needed.
 
 use std::error::Error;
 use std::fmt::{self, Display};
@@ -8,34 +10,37 @@ use std::ops::Deref;
 use etcdr_operations::Work;
 use etcdr_schemas::{Diagnose, Diagnosis};
 
+/// A result whose error type defaults to [`Failure`].
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
-/// An error with its causes, and what it means for the user.
+/// An error with its chain of causes and its diagnosis.
 #[derive(Debug)]
 pub(crate) struct Failure {
     error: anyhow::Error,
+    /// The exit code, the statement of what is safe, and the advice for the user.
     pub(crate) diagnosis: Diagnosis,
 }
 
 impl Failure {
-    /// An error of a library, of which nothing more is known than its text.
+    /// Wraps a third-party error that has no diagnosis of its own.
     pub(crate) fn other(error: impl Error + Send + Sync + 'static) -> Self {
         Self { error: error.into(), diagnosis: Diagnosis::unknown() }
     }
 
-    /// The error that ended some work.
+    /// Returns a function that converts an operation's error, with a diagnosis specific to the
+    /// `work` that failed.
     pub(crate) fn after(work: Work) -> impl Fn(etcdr_operations::Error) -> Self {
         move |error| Self { diagnosis: error.diagnosis_after(work), error: error.into() }
     }
 
-    /// Something that should not happen.
+    /// Creates an error from a message, for an unexpected condition that has no specific diagnosis.
     pub(crate) fn message(text: impl Display) -> Self {
         Self { error: anyhow::Error::msg(text.to_string()), diagnosis: Diagnosis::unknown() }
     }
 
-    /// Says what was under way; exit code and advice stay.
-    pub(crate) fn context(self, what: impl Display) -> Self {
-        Self { error: self.error.context(what.to_string()), ..self }
+    /// Adds a description of the action that failed. The exit code and advice are unchanged.
+    pub(crate) fn context(self, message: impl Display) -> Self {
+        Self { error: self.error.context(message.to_string()), ..self }
     }
 }
 
@@ -59,23 +64,25 @@ impl Display for Failure {
     }
 }
 
-/// Adds what was under way to an error, or makes one of `None`.
+/// An extension trait that adds context to an error, or converts `None` into an error.
 pub(crate) trait Context<T>: Sized {
-    fn with_context<D: Display>(self, what: impl FnOnce() -> D) -> Result<T>;
+    /// Adds a context message that is computed only on failure.
+    fn with_context<D: Display>(self, message: impl FnOnce() -> D) -> Result<T>;
 
-    fn context(self, what: impl Display) -> Result<T> {
-        self.with_context(|| what)
+    /// Adds a context message.
+    fn context(self, message: impl Display) -> Result<T> {
+        self.with_context(|| message)
     }
 }
 
 impl<T, E: Into<Failure>> Context<T> for Result<T, E> {
-    fn with_context<D: Display>(self, what: impl FnOnce() -> D) -> Result<T> {
-        self.map_err(|error| error.into().context(what()))
+    fn with_context<D: Display>(self, message: impl FnOnce() -> D) -> Result<T> {
+        self.map_err(|error| error.into().context(message()))
     }
 }
 
 impl<T> Context<T> for Option<T> {
-    fn with_context<D: Display>(self, what: impl FnOnce() -> D) -> Result<T> {
-        self.ok_or_else(|| Failure::message(what()))
+    fn with_context<D: Display>(self, message: impl FnOnce() -> D) -> Result<T> {
+        self.ok_or_else(|| Failure::message(message()))
     }
 }

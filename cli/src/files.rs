@@ -1,4 +1,4 @@
-//! A repository of other programs' files, as commands use it.
+//! Gives commands access to a repository of external snapshots (a `files+` URL).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,46 +11,51 @@ use crate::failure::Result;
 use crate::options::Global;
 use crate::{context, output, progress};
 
-/// The files of a command's repository, listed once.
+/// The external snapshots in a command's repository, which are listed once when it is opened.
 pub(crate) struct Files<'a> {
+    /// The opened repository and its file listing.
     pub(crate) repository: FileRepository,
     global: &'a Global,
-    scratch: PathBuf,
+    scratch_dir: PathBuf,
     progress: Arc<dyn Progress>,
 }
 
 impl<'a> Files<'a> {
-    /// Lists them; `None` where the repository is one of etcdr's own.
+    /// Opens and lists the repository. Returns `None` if it is a native etcdr repository.
     pub(crate) async fn open(global: &'a Global) -> Result<Option<Self>> {
         if !global.settings.config.repository.has_files() {
             return Ok(None);
         }
+
         let repository = FileRepository::open(&global.settings, context::now()).await?;
         output::notices(&repository.notices(), global.quiet);
-        let (scratch, progress) = (std::env::temp_dir(), progress::for_stderr(global.quiet));
-        Ok(Some(Self { repository, global, scratch, progress }))
+
+        let scratch_dir = std::env::temp_dir();
+        let progress = progress::for_stderr(global.quiet);
+        Ok(Some(Self { repository, global, scratch_dir, progress }))
     }
 
+    /// Returns a fetcher that reads the files in this repository.
     pub(crate) fn fetcher(&self) -> Fetcher<'_> {
-        let Self { repository, global, scratch, progress } = self;
-        Fetcher { repository, settings: &global.settings, scratch, progress }
+        let Self { repository, global, scratch_dir, progress } = self;
+        Fetcher { repository, settings: &global.settings, scratch: scratch_dir, progress }
     }
 
-    /// The folder that the command means.
+    /// Returns the cluster directory that the command's cluster name selects.
     pub(crate) async fn cluster(&self) -> Result<ClusterName> {
         Ok(self.repository.cluster(&self.global.cluster).await?)
     }
 
-    /// All files of a cluster.
+    /// Lists the snapshot files of `cluster`, and marks those that are still being written.
     pub(crate) async fn of(&self, cluster: &ClusterName) -> Result<ClusterFiles> {
         let cluster = self.repository.cluster(cluster).await?;
-        let mut all = self.repository.look(&cluster, MAX_FILES).await?;
-        self.fetcher().mark_incomplete(&mut all).await;
-        Ok(all)
+        let mut files = self.repository.look(&cluster, MAX_FILES).await?;
+        self.fetcher().mark_incomplete(&mut files).await;
+        Ok(files)
     }
 }
 
-/// The cluster that the reports of a command are kept under.
+/// Returns the cluster name under which the command's reports are stored.
 pub(crate) async fn cluster(global: &Global) -> Result<ClusterName> {
     match Files::open(global).await? {
         Some(files) => files.cluster().await,
@@ -58,7 +63,8 @@ pub(crate) async fn cluster(global: &Global) -> Result<ClusterName> {
     }
 }
 
-/// Refuses the levels that compare with a manifest, where there is none.
+/// Rejects verification levels that need a snapshot manifest if the repository contains external
+/// snapshots, which have none.
 pub(crate) fn check_level(global: &Global, level: Level) -> Result<(), Error> {
     if global.settings.config.repository.has_files() && level < Level::Content {
         Err(Error::NeedsManifest(format!("level {level}")))

@@ -1,7 +1,7 @@
-//! A drill as JUnit XML, which every CI shows.
+//! Renders a drill report as JUnit XML, which CI systems can display.
 //!
-//! A check that found the backup bad is a `failure`. What could not be carried out is an `error`:
-//! it says nothing about the backup, and nobody may take the one for the other.
+//! A check that found a bad backup is a `failure`. A drill that could not run is an `error`, which
+//! implies nothing about the backup. The two must never be confused.
 
 use std::io;
 
@@ -10,43 +10,45 @@ use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillReport, DrillRun, Dri
 use quick_xml::Writer;
 use quick_xml::events::{BytesDecl, BytesText, Event};
 
-/// The whole document.
+/// Renders `report` as a complete XML document, with one test suite per scenario.
 pub(crate) fn document(report: &DrillReport) -> io::Result<Vec<u8>> {
-    let cases: Vec<(&DrillRun, Vec<Case>)> =
-        report.scenarios.iter().map(|run| (run, cases(run))).collect();
-    let count = |fits: fn(&Outcome) -> bool| {
-        cases.iter().flat_map(|(_, cases)| cases).filter(|case| fits(&case.outcome)).count()
+    let suites: Vec<(&DrillRun, Vec<TestCase>)> =
+        report.scenarios.iter().map(|run| (run, scenario_cases(run))).collect();
+    let count = |predicate: fn(&TestOutcome) -> bool| {
+        suites.iter().flat_map(|(_, cases)| cases).filter(|case| predicate(&case.outcome)).count()
     };
-    let took = (report.ended_at - report.started_at).num_milliseconds().max(0) as f64 / 1000.0;
+    let seconds = (report.ended_at - report.started_at).num_milliseconds().max(0) as f64 / 1000.0;
+
     let mut writer = Writer::new_with_indent(Vec::new(), b' ', 2);
     writer.write_event(Event::Decl(BytesDecl::new("1.0", Some("UTF-8"), None)))?;
     writer
         .create_element("testsuites")
         .with_attribute(("name", format!("etcdr drill of {}", report.cluster).as_str()))
         .with_attribute(("tests", count(|_| true).to_string().as_str()))
-        .with_attribute(("failures", count(Outcome::is_failure).to_string().as_str()))
-        .with_attribute(("errors", count(Outcome::is_error).to_string().as_str()))
-        .with_attribute(("skipped", count(Outcome::is_skipped).to_string().as_str()))
-        .with_attribute(("time", format!("{took:.3}").as_str()))
+        .with_attribute(("failures", count(TestOutcome::is_failure).to_string().as_str()))
+        .with_attribute(("errors", count(TestOutcome::is_error).to_string().as_str()))
+        .with_attribute(("skipped", count(TestOutcome::is_skipped).to_string().as_str()))
+        .with_attribute(("time", format!("{seconds:.3}").as_str()))
         .write_inner_content(|writer| {
-            cases.iter().try_for_each(|(run, cases)| suite(writer, report, run, cases))
+            suites.iter().try_for_each(|(run, cases)| write_suite(writer, report, run, cases))
         })?;
+
     let mut document = writer.into_inner();
     document.push(b'\n');
     Ok(document)
 }
 
-/// What a case came to.
-enum Outcome {
+/// The outcome of a JUnit test case.
+enum TestOutcome {
     Passed,
-    /// It passed, and says something all the same.
-    Remark(String),
+    /// The case passed with a warning, which is written to `system-out`.
+    PassedWithWarning(String),
     Failure(String),
     Error(String),
     Skipped(String),
 }
 
-impl Outcome {
+impl TestOutcome {
     const fn is_failure(&self) -> bool {
         matches!(self, Self::Failure(_))
     }
@@ -60,89 +62,100 @@ impl Outcome {
     }
 }
 
-struct Case {
+/// A JUnit test case, which represents one check or the verdict of a scenario.
+struct TestCase {
     name: String,
-    outcome: Outcome,
+    outcome: TestOutcome,
 }
 
-/// The checks of a scenario, and before them what it came to, which may have ended it before the
-/// first check.
-fn cases(run: &DrillRun) -> Vec<Case> {
+/// Returns the test cases of a scenario: its verdict, followed by its checks. The verdict is a
+/// separate case because a scenario can end before its first check.
+fn scenario_cases(run: &DrillRun) -> Vec<TestCase> {
     let summary = run.summary.clone();
     let outcome = match run.verdict {
-        DrillVerdict::Proven => Outcome::Passed,
-        DrillVerdict::ProvenWithWarnings => Outcome::Remark(summary),
-        DrillVerdict::NotCarriedOut => Outcome::Error(summary),
-        DrillVerdict::BackupBad => Outcome::Failure(summary),
+        DrillVerdict::Proven => TestOutcome::Passed,
+        DrillVerdict::ProvenWithWarnings => TestOutcome::PassedWithWarning(summary),
+        DrillVerdict::NotCarriedOut => TestOutcome::Error(summary),
+        DrillVerdict::BackupBad => TestOutcome::Failure(summary),
     };
-    let verdict = Case { name: "verdict".to_owned(), outcome };
-    std::iter::once(verdict).chain(run.checks.iter().map(case)).collect()
+    let verdict = TestCase { name: "verdict".to_owned(), outcome };
+    std::iter::once(verdict).chain(run.checks.iter().map(check_to_case)).collect()
 }
 
-fn case(check: &DrillCheck) -> Case {
+/// Converts a drill check into a test case.
+fn check_to_case(check: &DrillCheck) -> TestCase {
     let note = check.note.as_ref().map(|note| format!("\n{note}")).unwrap_or_default();
-    let differs = || format!("expected {}, found {}{note}", check.expected, check.found);
+    let describe_mismatch = || format!("expected {}, found {}{note}", check.expected, check.found);
     let outcome = match check.outcome {
-        DrillOutcome::Passed => Outcome::Passed,
-        DrillOutcome::Warning => Outcome::Remark(differs()),
-        DrillOutcome::Failed => Outcome::Failure(differs()),
-        DrillOutcome::Unchecked => Outcome::Skipped(match &check.note {
+        DrillOutcome::Passed => TestOutcome::Passed,
+        DrillOutcome::Warning => TestOutcome::PassedWithWarning(describe_mismatch()),
+        DrillOutcome::Failed => TestOutcome::Failure(describe_mismatch()),
+        DrillOutcome::Unchecked => TestOutcome::Skipped(match &check.note {
             Some(note) => note.clone(),
             None => "not checked".to_owned(),
         }),
     };
-    Case { name: check.name.clone(), outcome }
+    TestCase { name: check.name.clone(), outcome }
 }
 
-fn suite(
+/// Writes the `testsuite` element of one scenario.
+fn write_suite(
     writer: &mut Writer<Vec<u8>>,
     report: &DrillReport,
     run: &DrillRun,
-    cases: &[Case],
+    cases: &[TestCase],
 ) -> io::Result<()> {
     let scenario = run.scenario.name();
-    let count = |fits: fn(&Outcome) -> bool| {
-        cases.iter().filter(|case| fits(&case.outcome)).count().to_string()
+    let count = |predicate: fn(&TestOutcome) -> bool| {
+        cases.iter().filter(|case| predicate(&case.outcome)).count().to_string()
     };
-    let took: f64 = run.steps.iter().map(|step| step.seconds).sum();
+    let seconds: f64 = run.steps.iter().map(|step| step.seconds).sum();
+
     writer
         .create_element("testsuite")
         .with_attribute(("name", scenario))
         .with_attribute(("timestamp", report.started_at.format("%FT%T").to_string().as_str()))
         .with_attribute(("tests", cases.len().to_string().as_str()))
-        .with_attribute(("failures", count(Outcome::is_failure).as_str()))
-        .with_attribute(("errors", count(Outcome::is_error).as_str()))
-        .with_attribute(("skipped", count(Outcome::is_skipped).as_str()))
-        .with_attribute(("time", format!("{took:.3}").as_str()))
+        .with_attribute(("failures", count(TestOutcome::is_failure).as_str()))
+        .with_attribute(("errors", count(TestOutcome::is_error).as_str()))
+        .with_attribute(("skipped", count(TestOutcome::is_skipped).as_str()))
+        .with_attribute(("time", format!("{seconds:.3}").as_str()))
         .write_inner_content(|writer| {
-            properties(writer, run)?;
+            write_properties(writer, run)?;
             let class = format!("etcdr.drill.{scenario}");
-            cases.iter().try_for_each(|case| test_case(writer, &class, case))
+            cases.iter().try_for_each(|case| write_test_case(writer, &class, case))
         })
         .map(drop)
 }
 
-fn properties(writer: &mut Writer<Vec<u8>>, run: &DrillRun) -> io::Result<()> {
-    let mut known = vec![("members".to_owned(), run.members.to_string())];
-    known.extend(run.snapshot.iter().map(|one| ("snapshot".to_owned(), one.id.to_string())));
-    known.extend(run.etcd_version.iter().map(|one| ("etcd_version".to_owned(), one.clone())));
-    known.extend(run.rto_seconds.map(|rto| ("rto_seconds".to_owned(), format!("{rto:.3}"))));
-    let age = run.rpo.and_then(|rpo| rpo.age_seconds);
-    known.extend(age.map(|age| ("rpo_seconds".to_owned(), age.to_string())));
-    let steps = run.steps.iter();
-    known.extend(
-        steps.map(|one| {
-            (format!("step.{}.seconds", one.step.name()), format!("{:.3}", one.seconds))
-        }),
-    );
+/// Writes the `properties` element, which lists the inputs and measurements of a scenario.
+fn write_properties(writer: &mut Writer<Vec<u8>>, run: &DrillRun) -> io::Result<()> {
+    let mut properties = vec![("members".to_owned(), run.members.to_string())];
+    if let Some(snapshot) = &run.snapshot {
+        properties.push(("snapshot".to_owned(), snapshot.id.to_string()));
+    }
+    if let Some(version) = &run.etcd_version {
+        properties.push(("etcd_version".to_owned(), version.clone()));
+    }
+    if let Some(rto) = run.rto_seconds {
+        properties.push(("rto_seconds".to_owned(), format!("{rto:.3}")));
+    }
+    if let Some(age) = run.rpo.and_then(|rpo| rpo.age_seconds) {
+        properties.push(("rpo_seconds".to_owned(), age.to_string()));
+    }
+    for step in &run.steps {
+        let name = format!("step.{}.seconds", step.step.name());
+        properties.push((name, format!("{:.3}", step.seconds)));
+    }
+
     writer
         .create_element("properties")
         .write_inner_content(|writer| {
-            known.iter().try_for_each(|(name, value)| {
+            properties.iter().try_for_each(|(name, value)| {
                 writer
                     .create_element("property")
                     .with_attribute(("name", name.as_str()))
-                    .with_attribute(("value", line(value).as_str()))
+                    .with_attribute(("value", escape_attribute(value).as_str()))
                     .write_empty()
                     .map(drop)
             })
@@ -150,45 +163,49 @@ fn properties(writer: &mut Writer<Vec<u8>>, run: &DrillRun) -> io::Result<()> {
         .map(drop)
 }
 
-fn test_case(writer: &mut Writer<Vec<u8>>, class: &str, case: &Case) -> io::Result<()> {
-    let name = line(&case.name);
+/// Writes one `testcase` element.
+fn write_test_case(writer: &mut Writer<Vec<u8>>, class: &str, case: &TestCase) -> io::Result<()> {
+    let name = escape_attribute(&case.name);
     let element = writer
         .create_element("testcase")
         .with_attribute(("classname", class))
         .with_attribute(("name", name.as_str()));
-    let (kind, text) = match &case.outcome {
-        Outcome::Passed => return element.write_empty().map(drop),
-        Outcome::Remark(text) => ("system-out", text),
-        Outcome::Failure(text) => ("failure", text),
-        Outcome::Error(text) => ("error", text),
-        Outcome::Skipped(text) => ("skipped", text),
+
+    let (tag, text) = match &case.outcome {
+        TestOutcome::Passed => return element.write_empty().map(drop),
+        TestOutcome::PassedWithWarning(text) => ("system-out", text),
+        TestOutcome::Failure(text) => ("failure", text),
+        TestOutcome::Error(text) => ("error", text),
+        TestOutcome::Skipped(text) => ("skipped", text),
     };
-    let first = line(text.lines().next().unwrap_or_default());
+
+    let first_line = escape_attribute(text.lines().next().unwrap_or_default());
     element
         .write_inner_content(|writer| {
-            let inner = writer.create_element(kind);
+            let inner = writer.create_element(tag);
             let inner = match case.outcome {
-                // It has no attributes.
-                Outcome::Remark(_) => inner,
-                _ => inner.with_attribute(("message", first.as_str())),
+                // `system-out` has no attributes.
+                TestOutcome::PassedWithWarning(_) => inner,
+                _ => inner.with_attribute(("message", first_line.as_str())),
             };
-            inner.write_text_content(BytesText::new(&lines(text))).map(drop)
+            inner.write_text_content(BytesText::new(&escape_content(text))).map(drop)
         })
         .map(drop)
 }
 
-/// Text of anybody's as an attribute.
-fn line(text: &str) -> String {
-    allowed(&escape(text))
+/// Escapes untrusted text for use as an attribute value.
+fn escape_attribute(text: &str) -> String {
+    replace_noncharacters(&escape(text))
 }
 
-/// Text of anybody's as content.
-fn lines(text: &str) -> String {
-    allowed(&escape_lines(text))
+/// Escapes untrusted text for use as element content. Line breaks are kept.
+fn escape_content(text: &str) -> String {
+    replace_noncharacters(&escape_lines(text))
 }
 
-/// XML has no way to write these two characters; what controls a terminal is escaped already.
-fn allowed(text: &str) -> String {
+/// Replaces U+FFFE and U+FFFF, which XML cannot represent. Control characters must already be
+/// escaped.
+fn replace_noncharacters(text: &str) -> String {
     text.replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}")
 }
 
@@ -198,7 +215,7 @@ mod tests {
 
     use super::*;
 
-    fn report() -> DrillReport {
+    fn sample_report() -> DrillReport {
         let check = |name: &str, outcome: &str, note: Option<&str>| {
             json!({
                 "name": name, "outcome": outcome, "expected": "a<b>&\"'", "found": "\u{1b}[2J\u{0}",
@@ -230,23 +247,25 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_backup_is_a_failure_and_a_drill_that_could_not_be_made_an_error() {
-        let text = String::from_utf8(document(&report()).unwrap()).unwrap();
+    fn bad_backup_is_failure_and_aborted_drill_is_error() {
+        let text = String::from_utf8(document(&sample_report()).unwrap()).unwrap();
         let head = "<testsuites name=\"etcdr drill of prod\" tests=\"6\" failures=\"2\" \
                     errors=\"1\" skipped=\"1\" time=\"41.000\">";
         assert!(text.contains(head), "{text}");
+
         let mut reader = quick_xml::Reader::from_str(&text);
-        let mut found = Vec::new();
+        let mut element_names = Vec::new();
         loop {
             match reader.read_event().expect("it is XML") {
                 Event::Eof => break,
                 Event::Start(start) => {
-                    found.push(String::from_utf8(start.name().as_ref().to_vec()).unwrap());
+                    element_names.push(String::from_utf8(start.name().as_ref().to_vec()).unwrap());
                 }
                 _ => {}
             }
         }
-        let count = |name: &str| found.iter().filter(|one| *one == name).count();
+
+        let count = |name: &str| element_names.iter().filter(|element| *element == name).count();
         assert_eq!((count("failure"), count("error"), count("skipped")), (2, 1, 1));
         assert!(text.contains("expected a&lt;b&gt;&amp;"), "{text}");
         let forbidden = |c: char| (c.is_control() && c != '\n') || c == '\u{ffff}';

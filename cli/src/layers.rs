@@ -1,4 +1,4 @@
-//! What was typed for a command, or came from its environment, as a layer over the configuration.
+//! Collects the flags and environment variables that override the configuration file.
 
 use std::path::Path;
 
@@ -7,16 +7,17 @@ use etcdr_schemas::config::Typed;
 use serde::Serialize;
 use serde_json::Value;
 
-/// The values of flags and variables, by the keys of the configuration that they stand over.
+/// The values from flags and environment variables that override the configuration file.
 #[derive(Default)]
 pub(crate) struct Layers {
+    /// The overridden settings, in the order in which they are applied.
     pub(crate) values: Vec<Typed>,
-    /// What has no key there.
+    /// The values that have no corresponding setting in the configuration file.
     pub(crate) only: TypedOnly,
 }
 
 impl Layers {
-    /// A value, where there is one.
+    /// Overrides the setting `key` with the value of `flag`, unless `value` is `None`.
     pub(crate) fn set<T: Serialize>(
         &mut self,
         flag: &'static str,
@@ -27,19 +28,19 @@ impl Layers {
         self.values.extend(value.map(|value| Typed { flag, key, value }));
     }
 
-    /// A path, where there is one.
+    /// Overrides the setting `key` with a path, unless `path` is `None`.
     pub(crate) fn path(&mut self, flag: &'static str, key: &'static str, path: Option<&Path>) {
         self.set(flag, key, path.map(Path::to_string_lossy));
     }
 
-    /// A list, where anything is in it.
+    /// Overrides the setting `key` with a list, unless the list is empty.
     pub(crate) fn list<T: Serialize>(&mut self, flag: &'static str, key: &'static str, list: &[T]) {
         self.set(flag, key, Some(list).filter(|list| !list.is_empty()));
     }
 
-    /// Takes values of the file away that belong to one that was typed.
+    /// Clears the settings in `keys`, so that values from the file are not combined with `flag`.
     pub(crate) fn without(&mut self, flag: &'static str, keys: &[&'static str]) {
-        let gone = keys.iter().map(|key| Typed { flag, key, value: Value::Null });
-        self.values.extend(gone);
+        let cleared = keys.iter().map(|key| Typed { flag, key, value: Value::Null });
+        self.values.extend(cleared);
     }
 }

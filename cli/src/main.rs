@@ -1,7 +1,8 @@
 //! `etcdr`: backup, restore and disaster recovery for etcd.
 //!
-//! This crate parses, renders and exits; the work is done by the libraries. Only here are arguments
-//! and environment read, the clock and randomness asked, and text printed.
+//! This crate parses the command line, renders results and chooses the exit code. The library
+//! crates do the actual work. Only this crate reads arguments, the environment, the clock and
+//! random numbers, or prints text.
 
 mod agent_flags;
 mod child;
@@ -52,21 +53,28 @@ use crate::failure::Result;
 use crate::help::Detail;
 use crate::options::{LogFormat, OutputFormat};
 
-/// musl's allocator maps and unmaps memory for every few frames of a stream, which doubles the
-/// processor time of a save. `scripts/dist-build` has the settings. On ARM64, jemalloc would have
-/// to be built for one size of pages.
+/// The global allocator for x86-64 musl builds, configured in `scripts/dist-build`.
+///
+/// musl's own allocator maps and unmaps memory every few frames of a stream, which doubles the CPU
+/// time of a save. jemalloc is not used on ARM64, where it would have to be built for one page
+/// size.
 #[cfg(all(target_env = "musl", target_arch = "x86_64"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Stack of a thread, in bytes: a capture needs more than tokio's 2 MiB where nothing is optimised.
-const STACK: usize = 8 << 20;
+/// The stack size of each runtime thread. In unoptimized builds, taking a snapshot needs more than
+/// tokio's default of 2 MiB.
+const THREAD_STACK_BYTES: usize = 8 << 20;
+
+/// The time that runtime threads have to exit after the command has finished.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn main() -> process::ExitCode {
     if let Some(code) = child::intercept() {
         return code;
     }
     restart::with_usable_environment();
+
     let matches = match commands::typed(Detail::typed()) {
         Ok(matches) => matches,
         Err(error) => match commands::suggest(&error) {
@@ -78,125 +86,145 @@ fn main() -> process::ExitCode {
         Ok(cli) => cli,
         Err(error) => return exit::not_understood(&error),
     };
+
     if cli.global.wide {
         table::widen();
     }
     if cli.global.wide || cli.global.output != OutputFormat::Table {
         details::show();
     }
-    let (format, warnings_ok) = (cli.global.output, cli.global.warnings_ok);
-    let typed = exit::typed(&matches);
-    let refused = config::refuse_identity(&matches).and_then(|()| cli.refuse_ignored(&matches));
-    if let Err(error) = refused.and_then(|()| cli.settle()) {
-        return exit::report(&error.into(), format, &typed);
+
+    let format = cli.global.output;
+    let warnings_ok = cli.global.warnings_ok;
+    let global_flags = exit::typed(&matches);
+    let validation = config::refuse_identity(&matches).and_then(|()| cli.refuse_ignored(&matches));
+    if let Err(error) = validation.and_then(|()| cli.settle()) {
+        return exit::report(&error.into(), format, &global_flags);
     }
+
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let nice = cli.nice();
     if nice > 0 {
-        // Linux gives each thread a priority of its own.
-        builder.on_thread_start(move || be_nice(nice));
+        // On Linux, the nice value applies to each thread separately.
+        builder.on_thread_start(move || set_thread_priority(nice));
     }
     if let Some(threads) = cli.network_threads() {
         builder.worker_threads(threads);
     }
+
     if !cli.logs_itself() {
         start_logging(cli.global.log_format.unwrap_or(LogFormat::Text), "warn", false);
     }
-    let runtime = match builder.enable_all().thread_stack_size(STACK).build() {
+
+    let runtime = match builder.enable_all().thread_stack_size(THREAD_STACK_BYTES).build() {
         Ok(runtime) => runtime,
-        Err(error) => return exit::report(&error.into(), format, &typed),
+        Err(error) => return exit::report(&error.into(), format, &global_flags),
     };
+
     std::panic::set_hook(Box::new(log_panic));
-    let (stop, end) = (StopFlag::default(), exit::Interruption::new(format, typed.clone()));
-    let cut = end.clone();
-    if let Err(error) = signals::obey(stop.clone(), move || cut.now()) {
-        return exit::report(&error.into(), format, &typed);
+    let stop = StopFlag::default();
+    let interruption = exit::Interruption::new(format, global_flags.clone());
+    let on_signal = interruption.clone();
+    if let Err(error) = signals::obey(stop.clone(), move || on_signal.now()) {
+        return exit::report(&error.into(), format, &global_flags);
     }
-    // Whatever fails in a way that it never should ends as an error with an exit code of ours.
-    let run = std::panic::AssertUnwindSafe(|| runtime.block_on(until_stopped(cli, stop)));
+
+    // A panic is reported as an ordinary error, with one of etcdr's documented exit codes.
+    let run = std::panic::AssertUnwindSafe(|| runtime.block_on(run_until_stopped(cli, stop)));
     let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(exit::unexpected().into()));
-    // Blocking threads that a signal cut off notice it at their next chunk and clean up after
-    // themselves.
-    runtime.shutdown_timeout(GRACE);
+
+    // Blocking threads that a signal interrupted detect this at their next chunk, and then clean
+    // up.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     commands::demo::clean_up();
-    end.over();
+    interruption.over();
+
     match result {
         Ok(ExitCode::Warnings) if warnings_ok => process::ExitCode::SUCCESS,
         Ok(code) => process::ExitCode::from(code as u8),
-        Err(error) => exit::report(&error, format, &typed),
+        Err(error) => exit::report(&error, format, &global_flags),
     }
 }
 
-/// One line of log for a panic, in the format of the others; `RUST_BACKTRACE` adds where it was.
+/// Logs a panic as a single line in the normal log format. A backtrace follows if `RUST_BACKTRACE`
+/// enables it.
 fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let place = panic.location().map(ToString::to_string).unwrap_or_default();
     let what = panic.payload_as_str().unwrap_or("no panic message");
-    let trace = std::backtrace::Backtrace::capture();
-    match trace.status() {
+    let backtrace = std::backtrace::Backtrace::capture();
+    match backtrace.status() {
         std::backtrace::BacktraceStatus::Captured => {
             tracing::error!(place, what, "internal error (panic)");
-            trace.to_string().lines().for_each(|line| tracing::error!("{line}"));
+            backtrace.to_string().lines().for_each(|line| tracing::error!("{line}"));
         }
         _ => tracing::error!(place, what, "internal error (panic)"),
     }
 }
 
-/// Time that threads get to end after the command.
-const GRACE: Duration = Duration::from_secs(5);
-
-/// Runs the command; a signal drops it, and dropping aborts uploads, stops processes and removes
-/// what is half made. A command that has something to write down first gets the time for it.
-async fn until_stopped(cli: Cli, stop: StopFlag) -> Result<ExitCode> {
-    // On the heap: what it needs is large, and dropped in one place.
-    let mut work = Box::pin(cli.run(stop.clone()));
+/// Runs the command until it finishes or a signal stops it.
+///
+/// A signal drops the command's future, which aborts uploads, stops child processes and removes
+/// partial output. A command that requested a grace period can first use it to save its results.
+async fn run_until_stopped(cli: Cli, stop: StopFlag) -> Result<ExitCode> {
+    // The future is large, so it is boxed. This also allows it to be dropped explicitly below.
+    let mut command = Box::pin(cli.run(stop.clone()));
     tokio::select! {
-        result = &mut work => return result,
+        result = &mut command => return result,
         () = stop.raised() => {}
     }
+
     if let Some(grace) = stop.grace()
-        && let Ok(result) = tokio::time::timeout(grace, &mut work).await
+        && let Ok(result) = tokio::time::timeout(grace, &mut command).await
     {
         return result;
     }
-    drop(work);
-    settle().await;
+
+    drop(command);
+    wait_for_cleanup_tasks().await;
     Err(Interrupted.into())
 }
 
-/// Waits until what was dropped has been undone: aborting an upload takes requests of its own.
-async fn settle() {
-    let tasks = tokio::runtime::Handle::current().metrics();
-    while tasks.num_alive_tasks() > 0 {
+/// Waits until all tasks have finished. A dropped command may leave cleanup tasks behind, because
+/// aborting an upload requires further requests.
+async fn wait_for_cleanup_tasks() {
+    let metrics = tokio::runtime::Handle::current().metrics();
+    while metrics.num_alive_tasks() > 0 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Gives way to others; a refusal is no reason not to work.
-fn be_nice(nice: u8) {
+/// Sets the nice value of the calling thread. Errors are ignored, because the work can proceed at
+/// normal priority.
+fn set_thread_priority(nice: u8) {
     let _ = rustix::process::setpriority_process(None, i32::from(nice));
 }
 
-/// Log lines go to stderr; `ETCDR_LOG` takes the usual directives. What runs for years wants to
-/// know `when`.
-pub(crate) fn start_logging(format: LogFormat, default: &str, when: bool) {
-    let wanted = environment::variable("ETCDR_LOG").and_then(|wanted| wanted.parse().ok());
-    let usual = || Targets::new().with_default(LevelFilter::INFO);
-    let filter: Targets = wanted.unwrap_or_else(|| default.parse().unwrap_or_else(|_| usual()));
-    let lines = tracing_subscriber::fmt::layer()
+/// Initializes logging to stderr.
+///
+/// `ETCDR_LOG` accepts standard `tracing` filter directives and overrides `default_filter`.
+/// Long-running processes set `with_timestamps` to include the time in text logs.
+pub(crate) fn start_logging(format: LogFormat, default_filter: &str, with_timestamps: bool) {
+    let filter: Targets = environment::variable("ETCDR_LOG")
+        .and_then(|directives| directives.parse().ok())
+        .or_else(|| default_filter.parse().ok())
+        .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
+
+    let layer = tracing_subscriber::fmt::layer()
         .with_writer(output::log)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false);
-    let text = debug_fn(field).delimited(" ");
-    let log = tracing_subscriber::registry().with(filter);
+    let text_fields = debug_fn(format_field).delimited(" ");
+    let subscriber = tracing_subscriber::registry().with(filter);
     match format {
-        LogFormat::Text if when => log.with(lines.fmt_fields(text)).init(),
-        LogFormat::Text => log.with(lines.fmt_fields(text).without_time()).init(),
-        LogFormat::Json => log.with(lines.json().flatten_event(true)).init(),
+        LogFormat::Text if with_timestamps => subscriber.with(layer.fmt_fields(text_fields)).init(),
+        LogFormat::Text => subscriber.with(layer.fmt_fields(text_fields).without_time()).init(),
+        LogFormat::Json => subscriber.with(layer.json().flatten_event(true)).init(),
     }
 }
 
-/// One field of a line for people: whatever a store or etcd said in it, it stays in its line.
-fn field(writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+/// Formats one field of a text log line. The value is escaped, so that text from etcd or a storage
+/// backend cannot start a new line.
+fn format_field(writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
     let text = format!("{value:?}");
     match field.name() {
         "message" => writer.write_str(&escape(&text)),

@@ -1,6 +1,6 @@
-//! The names that commands have seen, kept for completion, which must not wait for a store.
+//! Caches names for shell completion, which must not wait for a storage backend.
 //!
-//! Nothing else reads them. A file that is broken or cannot be written is as good as none.
+//! Only completion uses the cache. A cache file that is corrupt or cannot be written is ignored.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -13,82 +13,97 @@ use serde::{Deserialize, Serialize};
 use crate::context;
 use crate::options::Global;
 
-/// Most clusters that names are kept of.
-const MOST_CLUSTERS: usize = 32;
-/// Most snapshots, and most kinds, of a cluster.
-const MOST_NAMES: usize = 500;
-/// Longest name of a kind, as of anything in DNS.
-const MAX_KIND: usize = 253;
-/// Largest file, in bytes.
-const MAX_FILE: u64 = 8 << 20;
+/// The maximum number of clusters in the cache.
+const MAX_CLUSTERS: usize = 32;
+/// The maximum number of snapshot IDs, and separately of kinds, that are cached per cluster.
+const MAX_NAMES_PER_CLUSTER: usize = 500;
+/// The maximum length of a kind name, which is the limit for DNS names.
+const MAX_KIND_BYTES: usize = 253;
+/// The maximum number of bytes that are read from the cache file.
+const MAX_FILE_BYTES: u64 = 8 << 20;
 
-/// What was seen of one cluster.
+/// The cached names of one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterNames {
-    /// Where its repository is, without secrets.
+    /// The location of the cluster's repository, without secrets.
     repository: String,
+    /// The cluster name.
     pub(crate) cluster: String,
-    /// The newest first.
+    /// The snapshot IDs, newest first.
     pub(crate) snapshots: Vec<String>,
+    /// The custom Kubernetes kinds found in the cluster's backups.
     pub(crate) kinds: Vec<String>,
 }
 
-fn file() -> Option<PathBuf> {
+fn cache_path() -> Option<PathBuf> {
     Some(context::cache()?.join("names.json"))
 }
 
-/// The repositories that were seen.
+/// Returns the repository location of each cached cluster.
 pub(crate) fn repositories() -> impl Iterator<Item = String> {
-    read().into_iter().map(|one| one.repository)
+    read_cache().into_iter().map(|entry| entry.repository)
 }
 
-/// What was seen in the repository of a command.
+/// Returns the cached clusters in the command's repository.
 pub(crate) fn of_repository(global: &Global) -> impl Iterator<Item = ClusterNames> {
     let location = global.location().ok().map(|location| location.to_string());
-    read().into_iter().filter(move |one| Some(&one.repository) == location.as_ref())
+    read_cache().into_iter().filter(move |entry| Some(&entry.repository) == location.as_ref())
 }
 
-/// What was seen of its cluster.
+/// Returns the cached names of the command's cluster.
 pub(crate) fn of_cluster(global: &Global) -> Option<ClusterNames> {
-    of_repository(global).find(|one| one.cluster == global.cluster.as_str())
+    of_repository(global).find(|entry| entry.cluster == global.cluster.as_str())
 }
 
-fn read() -> Vec<ClusterNames> {
-    let read = || {
-        let text = io::read_to_string(File::open(file()?).ok()?.take(MAX_FILE)).ok()?;
+/// Reads the cache file. Returns no entries if the file is missing or invalid.
+fn read_cache() -> Vec<ClusterNames> {
+    let try_read = || {
+        let file = File::open(cache_path()?).ok()?;
+        let text = io::read_to_string(file.take(MAX_FILE_BYTES)).ok()?;
         serde_json::from_str(&text).ok()
     };
-    read().unwrap_or_default()
+    try_read().unwrap_or_default()
 }
 
-/// Keeps the snapshots that the cluster of a command has.
+/// Caches the newest of `ids` as the snapshots of the command's cluster.
 pub(crate) fn note_snapshots(global: &Global, mut ids: Vec<SnapshotId>) {
     ids.sort_unstable();
-    let newest = ids.iter().rev().take(MOST_NAMES).map(ToString::to_string);
-    update(global, |names| names.snapshots = newest.collect());
+    let newest = ids.iter().rev().take(MAX_NAMES_PER_CLUSTER).map(ToString::to_string);
+    update_entry(global, |names| names.snapshots = newest.collect());
 }
 
-/// Keeps its custom kinds. A search by the index sees none, and forgets none.
+/// Caches the custom kinds of the command's cluster. An empty list leaves the cache unchanged,
+/// because a search that uses the index reports no kinds.
 pub(crate) fn note_kinds(global: &Global, kinds: Vec<String>) {
     if kinds.is_empty() {
         return;
     }
-    let kinds = kinds.into_iter().filter(|kind| kind.len() <= MAX_KIND).take(MOST_NAMES);
-    update(global, |names| names.kinds = kinds.collect());
+    let kinds =
+        kinds.into_iter().filter(|kind| kind.len() <= MAX_KIND_BYTES).take(MAX_NAMES_PER_CLUSTER);
+    update_entry(global, |names| names.kinds = kinds.collect());
 }
 
-fn update(global: &Global, change: impl FnOnce(&mut ClusterNames)) -> Option<()> {
-    let (repository, cluster) = (global.location().ok()?.to_string(), global.cluster.to_string());
-    let mut all = read();
-    let at = all.iter().position(|one| one.repository == repository && one.cluster == cluster);
-    let new = ClusterNames { repository, cluster, ..ClusterNames::default() };
-    let before = at.map_or(new, |at| all.remove(at));
+/// Applies `change` to the entry of the command's cluster, and moves a changed entry to the front
+/// of the cache. Returns `None` if the cache could not be updated.
+fn update_entry(global: &Global, change: impl FnOnce(&mut ClusterNames)) -> Option<()> {
+    let repository = global.location().ok()?.to_string();
+    let cluster = global.cluster.to_string();
+
+    let mut entries = read_cache();
+    let position =
+        entries.iter().position(|entry| entry.repository == repository && entry.cluster == cluster);
+    let before = match position {
+        Some(index) => entries.remove(index),
+        None => ClusterNames { repository, cluster, ..ClusterNames::default() },
+    };
+
     let mut names = before.clone();
     change(&mut names);
     if names == before {
         return Some(());
     }
-    all.insert(0, names);
-    all.truncate(MOST_CLUSTERS);
-    outfile::replace(&file()?, &serde_json::to_vec(&all).ok()?).ok()
+
+    entries.insert(0, names);
+    entries.truncate(MAX_CLUSTERS);
+    outfile::replace(&cache_path()?, &serde_json::to_vec(&entries).ok()?).ok()
 }

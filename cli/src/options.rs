@@ -1,4 +1,4 @@
-//! Flags that several commands share, as they are typed.
+//! Defines the flags that several commands share.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::environment;
 use crate::help::GLOBAL;
 use crate::layers::Layers;
 
-/// Flags that every command takes.
+/// The flags that every command accepts, and the settings resolved from them.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = GLOBAL)]
 pub(crate) struct Global {
@@ -32,15 +32,17 @@ pub(crate) struct Global {
     #[arg(long = "cluster", global = true, value_name = "NAME", env = "ETCDR_CLUSTER")]
     named_cluster: Option<ClusterName>,
 
-    /// The cluster to work on: that of the settings.
+    /// The cluster to operate on, as resolved from the flags and the configuration file.
     #[arg(skip)]
     pub(crate) cluster: ClusterName,
 
-    /// The secondary repository that a name was found in, if the user did not choose one.
+    /// The secondary repository that the resolver selected, if the user did not choose a
+    /// repository.
     #[arg(skip)]
     selected_repository: Option<String>,
 
-    /// The settings of this command, from flags, environment, file and defaults.
+    /// The command's settings, resolved from flags, the environment, the configuration file and
+    /// defaults.
     #[arg(skip)]
     pub(crate) settings: Box<Settings>,
 
@@ -81,24 +83,25 @@ pub(crate) struct Global {
 }
 
 impl Global {
-    /// The cluster that was named for this command, and not only configured.
+    /// Returns the cluster from `--cluster` or `ETCDR_CLUSTER`, ignoring the configuration file.
     pub(crate) const fn typed_cluster(&self) -> Option<&ClusterName> {
         self.named_cluster.as_ref()
     }
 
-    /// Whether a repository was named for this command, and not only configured.
+    /// Returns `true` if `--repository` or `ETCDR_REPOSITORY` selects the repository.
     pub(crate) const fn has_typed_repository(&self) -> bool {
         self.repository.is_some()
     }
 
-    /// The same for another cluster.
+    /// Returns a copy of these options that operates on `cluster`.
     pub(crate) fn of_cluster(&self, cluster: &ClusterName) -> Self {
         let mut other = Self { cluster: cluster.clone(), ..self.clone() };
         other.settings.config.cluster = cluster.clone();
         other
     }
 
-    /// Switches to the secondary repository that the resolver selected, if it selected one.
+    /// Returns a copy of these options that uses the `secondary` repository, or an unchanged copy
+    /// for `None`.
     pub(crate) fn switched_to(
         &self,
         secondary: Option<String>,
@@ -108,47 +111,52 @@ impl Global {
         Ok(Self { settings, selected_repository: Some(name), ..self.clone() })
     }
 
-    /// These flags, for another command that works on the same. What the environment says, it says
-    /// there, too.
+    /// Returns the global flags that make another command use the same configuration, repository,
+    /// cluster and keys. Values that the environment already provides are omitted.
     pub(crate) fn typed(&self) -> Vec<OsString> {
-        let one = |flag: &str, variable: &str, value: Option<OsString>| {
-            let new = value.filter(|value| std::env::var_os(variable).as_ref() != Some(value));
-            new.map(|value| [flag.into(), value])
+        let mut arguments: Vec<OsString> = Vec::new();
+        let mut add_flag = |flag: &str, variable: &str, value: Option<OsString>| {
+            if let Some(value) = value
+                && std::env::var_os(variable).as_ref() != Some(&value)
+            {
+                arguments.extend([flag.into(), value]);
+            }
         };
+
         let path = |path: &PathBuf| path.clone().into_os_string();
         let cluster = self.named_cluster.as_ref().map(|name| name.as_str().into());
         let repository = self.selected_repository.as_ref().or(self.repository.as_ref());
-        let flags = [
-            one("--repository", "ETCDR_REPOSITORY", repository.map(Into::into)),
-            one("--config", "ETCDR_CONFIG", self.config.as_ref().map(path)),
-            one("--cluster", "ETCDR_CLUSTER", cluster),
-            one("--public-key", "ETCDR_PUBLIC_KEY", self.public_key.as_ref().map(path)),
-            one("--store-cacert", "ETCDR_STORE_CACERT", self.store_cacert.as_ref().map(path)),
-        ];
-        let keys =
-            self.identity.iter().map(|file| one("--identity", "ETCDR_IDENTITY", Some(path(file))));
-        flags.into_iter().chain(keys).flatten().flatten().collect()
+        add_flag("--repository", "ETCDR_REPOSITORY", repository.map(Into::into));
+        add_flag("--config", "ETCDR_CONFIG", self.config.as_ref().map(path));
+        add_flag("--cluster", "ETCDR_CLUSTER", cluster);
+        add_flag("--public-key", "ETCDR_PUBLIC_KEY", self.public_key.as_ref().map(path));
+        add_flag("--store-cacert", "ETCDR_STORE_CACERT", self.store_cacert.as_ref().map(path));
+        for file in &self.identity {
+            add_flag("--identity", "ETCDR_IDENTITY", Some(path(file)));
+        }
+
+        arguments
     }
 
-    /// What every command takes, over the file.
-    pub(crate) fn layer(&self, over: &mut Layers) {
-        over.set("--repository", "repository.url", self.repository.as_ref());
-        over.set("--cluster", "cluster", self.named_cluster.as_ref());
-        over.list("--identity", "restore.identities", &self.identity);
+    /// Adds the global flags that override settings in the configuration file.
+    pub(crate) fn layer(&self, overrides: &mut Layers) {
+        overrides.set("--repository", "repository.url", self.repository.as_ref());
+        overrides.set("--cluster", "cluster", self.named_cluster.as_ref());
+        overrides.list("--identity", "restore.identities", &self.identity);
         if self.public_key.is_some() {
-            over.without("--public-key", &["repository.trust"]);
+            overrides.without("--public-key", &["repository.trust"]);
         }
-        over.path("--public-key", "repository.public_key", self.public_key.as_deref());
-        over.path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
+        overrides.path("--public-key", "repository.public_key", self.public_key.as_deref());
+        overrides.path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
     }
 }
 
-/// Returns whether another process finds the same key file under this path.
+/// Returns `true` if another process can read the same key file at `path`.
 pub(crate) fn is_reusable(path: &Path) -> bool {
     path.is_file() && !path.starts_with("/dev/fd") && path != Path::new("/dev/stdin")
 }
 
-/// How results are printed.
+/// The format in which results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
     /// Human-readable text
@@ -159,7 +167,7 @@ pub(crate) enum OutputFormat {
     Yaml,
 }
 
-/// How log lines are written.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
     /// Human-readable text
@@ -168,7 +176,7 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// How to reach etcd: the names and environment variables of etcdctl.
+/// The flags for connecting to etcd, with the same names and environment variables as in etcdctl.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "etcd connection")]
 pub(crate) struct EtcdFlags {
@@ -219,11 +227,13 @@ pub(crate) struct EtcdFlags {
 }
 
 impl EtcdFlags {
-    /// Returns the flags with which another command logs in as the same user, without a password.
+    /// Returns the flags that make another command log in as the same user. The password itself is
+    /// never included.
     pub(crate) fn login_flags(&self) -> Vec<String> {
-        let is_typed =
+        let differs_from_env =
             |user: &&String| environment::variable("ETCDCTL_USER").as_ref() != Some(user);
-        let name = self.user.as_ref().filter(is_typed).and_then(|user| user.split(':').next());
+        let name =
+            self.user.as_ref().filter(differs_from_env).and_then(|user| user.split(':').next());
         let user = name.map(|name| ["--user".to_owned(), name.to_owned()]);
 
         let path = self.password_file.as_ref().and_then(|path| std::path::absolute(path).ok());
@@ -231,55 +241,63 @@ impl EtcdFlags {
         user.into_iter().chain(file).flatten().collect()
     }
 
-    /// What was typed, over the file. Values that belong together are never taken from both: a
-    /// certificate and its key, a user and the password, an endpoint and its metrics.
-    pub(crate) fn layer(&self, over: &mut Layers) {
+    /// Adds the connection flags that override settings in the configuration file.
+    ///
+    /// Related values never come partly from flags and partly from the file. This applies to a
+    /// certificate and its key, a user and password, and an endpoint and its metrics URL.
+    pub(crate) fn layer(&self, overrides: &mut Layers) {
         if !self.endpoints.is_empty() {
-            over.only.endpoints = joined(&self.endpoints);
-            over.without("--endpoints", &["etcd.metrics_url"]);
+            overrides.only.endpoints = rejoin_socket_paths(&self.endpoints);
+            overrides.without("--endpoints", &["etcd.metrics_url"]);
         }
-        over.path("--cacert", "etcd.cacert", self.cacert.as_deref());
+
+        overrides.path("--cacert", "etcd.cacert", self.cacert.as_deref());
         if self.cert.is_some() || self.key.is_some() {
-            over.without("--cert", &["etcd.cert", "etcd.key"]);
+            overrides.without("--cert", &["etcd.cert", "etcd.key"]);
         }
-        over.path("--cert", "etcd.cert", self.cert.as_deref());
-        over.path("--key", "etcd.key", self.key.as_deref());
-        let (user, inline) = match self.user.as_deref().map(|user| user.split_once(':')) {
+        overrides.path("--cert", "etcd.cert", self.cert.as_deref());
+        overrides.path("--key", "etcd.key", self.key.as_deref());
+
+        let (user, inline_password) = match self.user.as_deref().map(|user| user.split_once(':')) {
             Some(Some((name, password))) => (Some(name), Some(password.to_owned())),
             _ => (self.user.as_deref(), None),
         };
         if user.is_some() {
-            over.without("--user", &["etcd.password_file"]);
+            overrides.without("--user", &["etcd.password_file"]);
         }
-        over.set("--user", "etcd.user", user);
-        over.path("--password-file", "etcd.password_file", self.password_file.as_deref());
-        let variable = || environment::variable("ETCDCTL_PASSWORD").or(inline);
+        overrides.set("--user", "etcd.user", user);
+        overrides.path("--password-file", "etcd.password_file", self.password_file.as_deref());
+        let fallback_password = || environment::variable("ETCDCTL_PASSWORD").or(inline_password);
         if self.password_file.is_none() {
-            over.only.password = self.password.clone().or_else(variable);
+            overrides.only.password = self.password.clone().or_else(fallback_password);
         }
-        over.set("--dial-timeout", "etcd.dial_timeout", self.dial_timeout.map(Span));
-        over.set("--command-timeout", "etcd.command_timeout", self.command_timeout.map(Span));
-        over.set("--stall-timeout", "etcd.stall_timeout", self.stall_timeout.map(Span));
+
+        overrides.set("--dial-timeout", "etcd.dial_timeout", self.dial_timeout.map(Span));
+        overrides.set("--command-timeout", "etcd.command_timeout", self.command_timeout.map(Span));
+        overrides.set("--stall-timeout", "etcd.stall_timeout", self.stall_timeout.map(Span));
     }
 }
 
-/// Endpoints whose list was cut at each comma: the path of a socket may have one itself.
-fn joined(parts: &[String]) -> Vec<String> {
-    let mut all: Vec<String> = Vec::new();
+/// Rejoins socket paths that contain a comma, after clap has split the endpoint list at every
+/// comma.
+fn rejoin_socket_paths(parts: &[String]) -> Vec<String> {
+    let mut endpoints: Vec<String> = Vec::new();
     for part in parts {
-        let is_socket = |one: &&mut String| one.starts_with("unix:") || one.starts_with("unixs:");
-        match all.last_mut().filter(is_socket) {
+        let is_socket = |endpoint: &&mut String| {
+            endpoint.starts_with("unix:") || endpoint.starts_with("unixs:")
+        };
+        match endpoints.last_mut().filter(is_socket) {
             Some(socket) if ConnectOptions::new(part).check().is_err() => {
                 socket.push(',');
                 socket.push_str(part);
             }
-            _ => all.push(part.clone()),
+            _ => endpoints.push(part.clone()),
         }
     }
-    all
+    endpoints
 }
 
-/// A length of time that is more than nothing, as [`Span`] reads it.
+/// Parses a duration in the syntax of [`Span`], and rejects zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let Span(duration) = text.parse().map_err(|error: UnitError| error.to_string())?;
     if !duration.is_zero() {
@@ -294,8 +312,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comma_in_the_path_of_a_socket_begins_no_endpoint() {
-        for (list, want) in [
+    fn comma_in_socket_path_does_not_split_endpoint() {
+        for (list, expected) in [
             ("a:1,b:2", &["a:1", "b:2"][..]),
             ("unix:///a,b/c.sock:0", &["unix:///a,b/c.sock:0"]),
             (
@@ -305,12 +323,12 @@ mod tests {
             ("a:1,b", &["a:1", "b"]),
         ] {
             let parts: Vec<_> = list.split(',').map(str::to_owned).collect();
-            assert_eq!(joined(&parts), want, "{list}");
+            assert_eq!(rejoin_socket_paths(&parts), expected, "{list}");
         }
     }
 
     #[test]
-    fn durations_are_those_of_go_tools() {
+    fn duration_accepts_go_syntax_and_rejects_zero() {
         let cases = [
             ("300ms", 300),
             ("5s", 5000),

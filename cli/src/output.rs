@@ -1,10 +1,10 @@
-//! Prints results on stdout: for people as text, for programs as JSON or YAML with the schema's
-//! name.
+//! Prints results to stdout as text, JSON or YAML, and diagnostics to stderr.
 //!
-//! Only here and in `progress` is anything printed, so that text of etcd's, of a store's or of a
-//! manifest's is escaped, and secrets are hidden, in one place: a report before it is rendered,
-//! because a line feed in a name would be a line of ours afterwards; and all that is printed once
-//! more.
+//! Only this module and `progress` print anything. Untrusted text from etcd, storage backends and
+//! snapshot manifests is therefore escaped in one place, and secrets are redacted there too. A
+//! report is escaped before it is rendered, because afterward a newline in a name would look like
+//! one of etcdr's own line breaks. The rendered text is then escaped once more. JSON and YAML
+//! output includes the name of its schema.
 
 use std::io::{self, Write as _};
 use std::os::fd::AsFd;
@@ -23,104 +23,113 @@ use crate::options::OutputFormat;
 use crate::table::{self, Column};
 use crate::{details, prose};
 
-/// Prints a result. `human` is called for `--output table` only, and gets it with all texts
-/// escaped. What a command found stands in its exit code as well, also when nobody reads on.
+/// Prints a command's result to stdout in the given format.
+///
+/// `render_text` is called only for `--output table`, and receives the result with all strings
+/// escaped. A closed pipe is ignored, so that the exit code still reflects the result.
 pub(crate) fn print<T: Named + Serialize + DeserializeOwned>(
     format: OutputFormat,
     body: T,
-    human: impl FnOnce(&T) -> String,
+    render_text: impl FnOnce(&T) -> String,
 ) -> Result<()> {
-    match print_on(format, body, human) {
+    match print_on(format, body, render_text) {
         Err(error) if error.is::<ReaderGone>() => Ok(()),
-        printed => printed,
+        result => result,
     }
 }
 
-/// Prints one result of several; [`ReaderGone`] when nobody reads on.
+/// Prints one result in a series. Unlike [`print()`], fails with [`ReaderGone`] if stdout was
+/// closed.
 pub(crate) fn print_on<T: Named + Serialize + DeserializeOwned>(
     format: OutputFormat,
     body: T,
-    human: impl FnOnce(&T) -> String,
+    render_text: impl FnOnce(&T) -> String,
 ) -> Result<()> {
     match format {
-        OutputFormat::Table => text(&human(&escaped(body))),
+        OutputFormat::Table => print_text(&render_text(&escape_report(body))),
         OutputFormat::Json => exact(&serde_json::to_string_pretty(&body.report())?),
-        OutputFormat::Yaml => exact(&yaml(&body.report())?),
+        OutputFormat::Yaml => exact(&to_yaml(&body.report())?),
     }
 }
 
-/// Prints a result for people on stderr, because stdout carries data.
+/// Prints a result as text to stderr, for commands that write data to stdout.
 pub(crate) fn print_on_stderr<T: Serialize + DeserializeOwned>(
     body: T,
-    human: impl FnOnce(&T) -> String,
+    render_text: impl FnOnce(&T) -> String,
 ) {
-    say_exactly(&escape_lines(&human(&escaped(body))));
+    say_exactly(&escape_lines(&render_text(&escape_report(body))));
 }
 
-/// A report as it is shown to people.
-fn escaped<T: Serialize + DeserializeOwned>(body: T) -> T {
-    let shown: serde_json::Result<T> = serde_json::to_value(&body).and_then(|mut value| {
+/// Escapes every string in a report for display on a terminal.
+fn escape_report<T: Serialize + DeserializeOwned>(body: T) -> T {
+    let escaped_body: serde_json::Result<T> = serde_json::to_value(&body).and_then(|mut value| {
         escape_all(&mut value);
         serde_json::from_value(value)
     });
-    // Every report can be read back. If one could not, it would still be printed without control
-    // characters, but for line feeds.
-    debug_assert!(shown.is_ok(), "{:?}", shown.as_ref().err());
-    shown.unwrap_or(body)
+    // Every report survives the round trip through JSON. If one did not, the rendered text would
+    // still have all control characters escaped, except for newlines.
+    debug_assert!(escaped_body.is_ok(), "{:?}", escaped_body.as_ref().err());
+    escaped_body.unwrap_or(body)
 }
 
-fn yaml<T: Serialize>(report: &Report<T>) -> Result<String> {
-    // By way of JSON, so that both show the same names and the same numbers.
+fn to_yaml<T: Serialize>(report: &Report<T>) -> Result<String> {
+    // Convert through JSON, so that both formats have the same field names and numbers.
     serde_saphyr::to_string(&serde_json::to_value(report)?).map_err(Failure::other)
 }
 
-/// The reader of our text closed the pipe, as `head` does, which is no error. (Only for text: an
-/// export whose reader goes away has failed, and a broken pipe of a network connection is an error
-/// like any.)
+/// The error for a stdout pipe that its reader has closed, as `head` does. It does not fail the
+/// command.
+///
+/// This applies only to text output. A broken pipe during an export or on a network connection is
+/// an ordinary error.
 #[derive(Debug, thiserror::Error)]
 #[error("stdout was closed")]
 pub(crate) struct ReaderGone;
 
-/// Prints lines for people on stdout.
+/// Prints `lines` to stdout, with control characters escaped and secrets redacted.
 pub(crate) fn lines(lines: &[String]) -> Result<()> {
-    let escaped: Vec<_> = lines.iter().map(|line| escape(line)).collect();
-    exact(&hide(&escaped.join("\n")))
+    let escaped_lines: Vec<_> = lines.iter().map(|line| escape(line)).collect();
+    exact(&hide(&escaped_lines.join("\n")))
 }
 
-/// Prints a text for people on stdout, in which line feeds are ours.
-fn text(text: &str) -> Result<()> {
+/// Prints rendered text to stdout, with secrets redacted and all control characters except newlines
+/// escaped.
+fn print_text(text: &str) -> Result<()> {
     exact(&hide(&escape_lines(text)))
 }
 
-/// Lets a terminal begin anew, for a report that is shown again and again.
+/// Clears the terminal, for a report that is refreshed repeatedly.
 pub(crate) fn erase() -> Result<()> {
-    // Home, and erase what was there.
-    written(|stdout| stdout.write_all(b"\x1b[H\x1b[2J"))
+    // Move the cursor to the top left, then erase the screen.
+    write_stdout(|stdout| stdout.write_all(b"\x1b[H\x1b[2J"))
 }
 
-/// Prints what is for programs on stdout as it is, but for secrets, ending with exactly one
-/// newline.
+/// Prints machine-readable text to stdout without escaping it. Secrets are redacted, and the output
+/// ends with exactly one newline.
 pub(crate) fn exact(text: &str) -> Result<()> {
     let text = hide_in_json(text);
-    written(|stdout| writeln!(stdout, "{}", text.trim_end_matches('\n')))
+    write_stdout(|stdout| writeln!(stdout, "{}", text.trim_end_matches('\n')))
 }
 
-/// stdout, for the bytes of a snapshot.
+/// Returns an unfiltered writer to stdout, for snapshot data.
 pub(crate) fn stdout() -> Box<dyn io::Write + Send> {
     Box::new(io::stdout())
 }
 
+/// Returns `true` if stdout is a pipe or a socket.
 pub(crate) fn stdout_is_pipe() -> bool {
     is_pipe(io::stdout())
 }
 
-/// A socket counts too, because some shells and ssh connect commands with one.
+/// Returns `true` if `stream` is a pipe or a socket. Some shells and ssh connect commands with
+/// sockets.
 pub(crate) fn is_pipe(stream: impl AsFd) -> bool {
     let file_type = fstat(stream).map(|stat| FileType::from_raw_mode(stat.st_mode));
     matches!(file_type, Ok(FileType::Fifo | FileType::Socket))
 }
 
-fn written(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -> Result<()> {
+/// Calls `write` with stdout locked, then flushes. A broken pipe is returned as [`ReaderGone`].
+fn write_stdout(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -> Result<()> {
     let mut stdout = io::stdout().lock();
     match write(&mut stdout).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::other(ReaderGone)),
@@ -128,12 +137,13 @@ fn written(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -> Res
     }
 }
 
-/// A remark on stderr, one line. A closed stderr is ignored: a remark must not end the work.
+/// Prints one escaped line to stderr, wrapped to the terminal width. Write errors are ignored, so
+/// that a closed stderr does not abort the command.
 pub(crate) fn say(text: impl AsRef<str>) {
     say_exactly(&prose::for_stderr(&escape(text.as_ref())));
 }
 
-/// Prints a warning or a note on stderr.
+/// Prints a warning or a note to stderr.
 pub(crate) fn notice(notice: &Notice) {
     let label = match notice.level {
         NoticeLevel::Warning => "warning",
@@ -151,20 +161,20 @@ pub(crate) fn notices(notices: &[Notice], quiet: bool) {
     }
 }
 
-/// A remark for programs on stderr.
+/// Prints `text` to stderr without escaping or wrapping it. Secrets are redacted.
 pub(crate) fn say_exactly(text: &str) {
     let _ = writeln!(io::stderr(), "{}", hide(text));
 }
 
-/// stderr, for the log.
+/// Returns a writer to stderr for log lines, which redacts secrets.
 pub(crate) fn log() -> impl io::Write {
-    Log(io::stderr())
+    RedactingWriter(io::stderr())
 }
 
-/// Each of its lines comes at once.
-struct Log(io::Stderr);
+/// A writer that redacts secrets in log output. Each call to `write` must contain a whole line.
+struct RedactingWriter(io::Stderr);
 
-impl io::Write for Log {
+impl io::Write for RedactingWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.0.write_all(hide(&String::from_utf8_lossy(line)).as_bytes())?;
         Ok(line.len())
@@ -175,27 +185,31 @@ impl io::Write for Log {
     }
 }
 
-/// A byte count for people.
+/// Formats a byte count with binary units, such as `1.50 MiB`.
 pub(crate) fn bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }
 
-/// A table that fits the terminal: of the columns, those with the highest numbers go first.
+/// Renders a table that fits the terminal. If necessary, the columns with the highest drop order
+/// are omitted first.
 pub(crate) fn table<const N: usize>(columns: [Column<'_>; N], rows: &[[String; N]]) -> String {
     table::fitting(columns, rows, table::width())
 }
 
-/// Says on stderr that a command waits for the store.
+/// Reports on stderr that the command is waiting for the storage backend, or that the wait is over.
 pub(crate) fn store_waits(wait: &StoreWait) {
     match wait {
-        StoreWait::Waiting { so_far, why } => {
-            let why = why.as_deref().unwrap_or("no response yet");
-            say(format!("waiting for the storage backend ({} s so far): {why}", so_far.as_secs()));
+        StoreWait::Waiting { so_far, why: reason } => {
+            let reason = reason.as_deref().unwrap_or("no response yet");
+            say(format!(
+                "waiting for the storage backend ({} s so far): {reason}",
+                so_far.as_secs()
+            ));
         }
         StoreWait::Over { after } => {
             say(format!("the storage backend responded after {} s", after.as_secs()));
         }
-        // The error that follows says it.
+        // The error that follows reports the failure.
         StoreWait::GivenUp { .. } => {}
     }
 }

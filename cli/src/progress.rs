@@ -1,5 +1,7 @@
-//! Shows progress on stderr: a bar on a terminal, and elsewhere a line every 10 s of a long stage.
-//! With `--wide`, every stage leaves a line. With `--quiet`, nothing is shown.
+//! Shows progress on stderr.
+//!
+//! A terminal gets a progress bar. Otherwise, a line is printed every 10 seconds during a long
+//! stage. With `--wide`, every stage ends with a summary line. With `--quiet`, nothing is shown.
 
 use std::io::IsTerminal as _;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,33 +12,35 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
 use crate::{details, output};
 
-/// Chooses the progress display that suits stderr.
+/// Returns a progress bar if stderr is a terminal, a line-based display otherwise, or no display if
+/// `quiet` is set.
 pub(crate) fn for_stderr(quiet: bool) -> Arc<dyn Progress> {
     if quiet {
         Arc::new(Hidden)
     } else if std::io::stderr().is_terminal() {
-        Arc::new(Bar::default())
+        Arc::new(BarProgress::default())
     } else {
-        Arc::new(Lines::default())
+        Arc::new(LineProgress::default())
     }
 }
 
-/// Bars with rate and ETA.
+/// A progress bar for terminals, which shows the transfer rate and the remaining time.
 #[derive(Default)]
-struct Bar {
+struct BarProgress {
     current: Mutex<Option<ProgressBar>>,
 }
 
-// 80 columns are enough for each; the bar takes what is left.
-const WITH_TOTAL: &str = "{msg:<10} {wide_bar} {bytes:>10} of {total_bytes:<10} \
+// Each template fits in 80 columns. The bar fills the remaining width.
+const BAR_TEMPLATE: &str = "{msg:<10} {wide_bar} {bytes:>10} of {total_bytes:<10} \
                           {binary_bytes_per_sec:>12} {eta:>3} left";
-const WITHOUT_TOTAL: &str = "{msg:<26} {spinner} {bytes:>10} {binary_bytes_per_sec:>12}  {elapsed}";
-const DONE: &str = "{msg:<26} {total_bytes:>10} in {elapsed} ({binary_bytes_per_sec})";
+const SPINNER_TEMPLATE: &str =
+    "{msg:<26} {spinner} {bytes:>10} {binary_bytes_per_sec:>12}  {elapsed}";
+const FINISHED_TEMPLATE: &str = "{msg:<26} {total_bytes:>10} in {elapsed} ({binary_bytes_per_sec})";
 
-impl Progress for Bar {
+impl Progress for BarProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
         let bar = total.map_or_else(ProgressBar::new_spinner, ProgressBar::new);
-        let template = if total.is_some() { WITH_TOTAL } else { WITHOUT_TOTAL };
+        let template = if total.is_some() { BAR_TEMPLATE } else { SPINNER_TEMPLATE };
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
@@ -57,7 +61,7 @@ impl Progress for Bar {
             }
 
             bar.set_length(bar.position());
-            if let Ok(style) = ProgressStyle::with_template(DONE) {
+            if let Ok(style) = ProgressStyle::with_template(FINISHED_TEMPLATE) {
                 bar.set_style(style);
             }
             bar.finish();
@@ -65,56 +69,70 @@ impl Progress for Bar {
     }
 }
 
-/// Time between two lines of one stage.
-const EVERY: Duration = Duration::from_secs(10);
+/// The time between two progress lines of the same stage.
+const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Lines during a long stage, and one when it ends.
+/// A progress display that prints periodic lines during a long stage, and a summary when the stage
+/// ends.
 #[derive(Default)]
-struct Lines {
+struct LineProgress {
     current: Mutex<Option<Stage>>,
 }
 
+/// The progress of the current stage.
 struct Stage {
     name: &'static str,
     bytes: u64,
-    total: Option<u64>,
-    since: Instant,
-    /// When the last line was due.
-    printed_at: Duration,
+    /// The expected number of bytes, or `None` if it is unknown.
+    total_bytes: Option<u64>,
+    started_at: Instant,
+    /// The elapsed time at which the last line was printed.
+    last_printed: Duration,
 }
 
 impl Stage {
-    /// Counts bytes; after `elapsed`, there may be something to say.
+    /// Adds `bytes` to the count, and returns a progress line if one is due. `elapsed` is the time
+    /// since the stage started.
     fn advance(&mut self, bytes: u64, elapsed: Duration) -> Option<String> {
         self.bytes = self.bytes.saturating_add(bytes);
-        if elapsed.saturating_sub(self.printed_at) < EVERY {
+        if elapsed.saturating_sub(self.last_printed) < PRINT_INTERVAL {
             return None;
         }
-        self.printed_at = elapsed;
-        let of = self.total.map(|total| format!(" of {}", HumanBytes(total))).unwrap_or_default();
-        let (so_far, seconds) = (HumanBytes(self.bytes), elapsed.as_secs());
-        Some(format!("{}: {so_far}{of} after {seconds} s", self.name))
+
+        self.last_printed = elapsed;
+        let of_total =
+            self.total_bytes.map(|total| format!(" of {}", HumanBytes(total))).unwrap_or_default();
+        let so_far = HumanBytes(self.bytes);
+        let seconds = elapsed.as_secs();
+        Some(format!("{}: {so_far}{of_total} after {seconds} s", self.name))
     }
 }
 
-impl Progress for Lines {
+impl Progress for LineProgress {
     fn begin(&self, name: &'static str, total: Option<u64>) {
-        let (since, printed_at) = (Instant::now(), Duration::ZERO);
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Stage { name, bytes: 0, total, since, printed_at });
+        let stage = Stage {
+            name,
+            bytes: 0,
+            total_bytes: total,
+            started_at: Instant::now(),
+            last_printed: Duration::ZERO,
+        };
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stage);
     }
 
     fn advance(&self, bytes: u64) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let line = current.as_mut().and_then(|stage| stage.advance(bytes, stage.since.elapsed()));
+        let line =
+            current.as_mut().and_then(|stage| stage.advance(bytes, stage.started_at.elapsed()));
         line.iter().for_each(output::say);
     }
 
     fn end(&self) {
         let stage = self.current.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let is_shown = |stage: &Stage| details::are_shown() || stage.since.elapsed() >= EVERY;
+        let is_shown =
+            |stage: &Stage| details::are_shown() || stage.started_at.elapsed() >= PRINT_INTERVAL;
         if let Some(stage) = stage.filter(is_shown) {
-            let seconds = stage.since.elapsed().as_secs_f64();
+            let seconds = stage.started_at.elapsed().as_secs_f64();
             output::say(format!("{}: {} in {seconds:.1} s", stage.name, HumanBytes(stage.bytes)));
         }
     }
@@ -125,9 +143,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_stage_says_every_ten_seconds_how_far_it_is() {
-        let (since, printed_at) = (Instant::now(), Duration::ZERO);
-        let mut stage = Stage { name: "saving", bytes: 0, total: Some(4 << 30), since, printed_at };
+    fn long_stage_prints_progress_every_ten_seconds() {
+        let mut stage = Stage {
+            name: "saving",
+            bytes: 0,
+            total_bytes: Some(4 << 30),
+            started_at: Instant::now(),
+            last_printed: Duration::ZERO,
+        };
         let lines =
             (1..=25).filter_map(|second| stage.advance(100 << 20, Duration::from_secs(second)));
         assert_eq!(

@@ -1,77 +1,96 @@
-//! Sentences on a terminal: broken between words, never inside of a command, and indented where
-//! they go on. Programs that read them get each as one line.
+//! Wraps text to the terminal width.
+//!
+//! Lines are broken between words, but never inside a command in backticks, and continuation lines
+//! are indented. Output that does not go to a terminal is not wrapped, so that programs can parse
+//! it.
 
 use std::io;
 
 use rustix::termios::tcgetwinsize;
 
-/// Below this width, breaking makes nothing more readable.
-const LEAST: usize = 40;
-/// Longest word before a colon behind which a sentence goes on.
-const LABEL: usize = 9;
+/// The narrowest terminal, in columns, on which wrapping improves readability.
+const MIN_WRAP_COLUMNS: usize = 40;
+/// The maximum length of a word before a colon that is treated as a label, such as `warning`.
+const MAX_LABEL_LEN: usize = 9;
 
-/// A line for stdout, broken to the width of the terminal there; it goes on below column `hang`.
-pub(crate) fn hanging(line: &str, hang: usize) -> String {
+/// Wraps `line` to the width of the terminal on stdout, and indents continuation lines by `indent`
+/// columns.
+pub(crate) fn hanging(line: &str, indent: usize) -> String {
     let size = tcgetwinsize(io::stdout()).ok();
-    broken(line, size.map(|size| usize::from(size.ws_col)), hang)
+    wrap_with_indent(line, size.map(|size| usize::from(size.ws_col)), indent)
 }
 
-/// A line for stdout that goes on below what follows its label, as `next: …` does.
+/// Wraps `line` for stdout, and aligns continuation lines with the text after a label such as
+/// `next:`.
 pub(crate) fn labelled(line: &str) -> String {
-    hanging(line, label(line))
+    hanging(line, label_width(line))
 }
 
-/// Lines for stderr.
+/// Wraps each line of `text` to the width of the terminal on stderr.
 pub(crate) fn for_stderr(text: &str) -> String {
     let Ok(size) = tcgetwinsize(io::stderr()) else { return text.to_owned() };
     let width = Some(usize::from(size.ws_col));
-    let lines = text.lines().map(|line| broken(line, width, label(line)));
+    let lines = text.lines().map(|line| wrap_with_indent(line, width, label_width(line)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Columns of a label such as `warning: `; those of the indentation where there is none.
-fn label(line: &str) -> usize {
+/// Returns the number of columns taken by the indentation of `line` and by its label, such as
+/// `warning: `, if it has one.
+fn label_width(line: &str) -> usize {
     let indentation = line.len() - line.trim_start().len();
     let label = line.split_once(": ").map(|(label, _)| label.trim_start());
-    let is_word = |label: &&str| label.len() <= LABEL && label.chars().all(char::is_alphabetic);
+    let is_word =
+        |label: &&str| label.len() <= MAX_LABEL_LEN && label.chars().all(char::is_alphabetic);
     indentation + label.filter(is_word).map_or(0, |label| label.len() + 2)
 }
 
-fn broken(line: &str, width: Option<usize>, hang: usize) -> String {
-    let Some(width) = width.filter(|width| *width >= LEAST) else { return line.to_owned() };
-    let hang = if hang * 2 > width { 0 } else { hang };
-    let mut lines = wrapped(line, width, width - hang).into_iter();
+/// Wraps `line` to `width` columns with a hanging indent. The line is unchanged if the width is
+/// unknown or too small.
+fn wrap_with_indent(line: &str, width: Option<usize>, indent: usize) -> String {
+    let Some(width) = width.filter(|width| *width >= MIN_WRAP_COLUMNS) else {
+        return line.to_owned();
+    };
+    let indent = if indent * 2 > width { 0 } else { indent };
+
+    let mut lines = wrapped(line, width, width - indent).into_iter();
     let first = lines.next().unwrap_or_default();
-    lines.fold(first, |text, line| format!("{text}\n{:hang$}{line}", ""))
+    lines.fold(first, |text, line| format!("{text}\n{:indent$}{line}", ""))
 }
 
-/// Text in lines of so many characters, the first and the others. What stands between backquotes
-/// stays together, and so does a word that is longer than a line.
-pub(crate) fn wrapped(text: &str, first: usize, others: usize) -> Vec<String> {
-    let (mut lines, mut line) = (Vec::new(), String::new());
-    for (number, word) in words(text).into_iter().enumerate() {
-        let room = if lines.is_empty() { first } else { others };
-        let (so_far, long) = (line.chars().count(), word.chars().count());
-        // A word that has no room in any line goes on where it stands.
-        if number > 0 && so_far + 1 + long > room && long <= others && !line.trim().is_empty() {
+/// Splits `text` into lines of at most `first_width` characters for the first line and `rest_width`
+/// for the others.
+///
+/// Text in backticks and words that are longer than a line are never split.
+pub(crate) fn wrapped(text: &str, first_width: usize, rest_width: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut line = String::new();
+
+    for (index, word) in split_words(text).into_iter().enumerate() {
+        let max_width = if lines.is_empty() { first_width } else { rest_width };
+        let word_width = word.chars().count();
+        let overflows = line.chars().count() + 1 + word_width > max_width;
+
+        // A word that is too long for any line stays on the current line.
+        if index > 0 && overflows && word_width <= rest_width && !line.trim().is_empty() {
             lines.push(std::mem::take(&mut line));
-        } else if number > 0 {
+        } else if index > 0 {
             line.push(' ');
         }
         line.push_str(word);
     }
+
     lines.push(line);
     lines
 }
 
-/// The parts between spaces that are not part of a command in backquotes.
-fn words(text: &str) -> Vec<&str> {
-    let mut quoted = false;
-    let is_gap = |char: char| {
-        quoted ^= char == '`';
-        char == ' ' && !quoted
+/// Splits `text` at spaces, except inside backticks.
+fn split_words(text: &str) -> Vec<&str> {
+    let mut in_backticks = false;
+    let is_separator = |char: char| {
+        in_backticks ^= char == '`';
+        char == ' ' && !in_backticks
     };
-    text.split(is_gap).collect()
+    text.split(is_separator).collect()
 }
 
 #[cfg(test)]
@@ -79,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sentences_break_between_words_and_commands_stay_whole() {
+    fn wrapping_breaks_between_words_and_keeps_commands_intact() {
         let cases = [
             ("short", 40, 0, "short"),
             (
@@ -113,14 +132,14 @@ mod tests {
                 "a long word is kept: default/images/20261130T075407Z-r00000000000000000061",
             ),
         ];
-        for (text, width, hang, want) in cases {
-            assert_eq!(broken(text, Some(width), hang), want);
-            assert_eq!(broken(text, None, hang), text);
+        for (text, width, indent, expected) in cases {
+            assert_eq!(wrap_with_indent(text, Some(width), indent), expected);
+            assert_eq!(wrap_with_indent(text, None, indent), text);
         }
     }
 
     #[test]
-    fn a_label_is_one_word_before_a_colon() {
+    fn label_is_one_word_before_colon() {
         let cases = [
             ("error: read etcdr.json: it is gone", 7),
             ("  next: Look.", 8),
@@ -128,8 +147,8 @@ mod tests {
             ("default/images/x: it has 3 bytes", 0),
             ("    Take a new snapshot", 4),
         ];
-        for (line, want) in cases {
-            assert_eq!(label(line), want, "{line}");
+        for (line, expected) in cases {
+            assert_eq!(label_width(line), expected, "{line}");
         }
     }
 }

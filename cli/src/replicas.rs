@@ -1,4 +1,4 @@
-//! Tells the user what the other configured repositories hold, and how to use them.
+//! Builds advice about the snapshots that are available in the other configured repositories.
 
 use std::ffi::OsString;
 
@@ -13,110 +13,129 @@ use crate::failure::Failure;
 use crate::options::Global;
 use crate::{context, output};
 
-/// Most snapshots that one command names.
-const MAX_NAMED: usize = 20;
+/// The maximum number of snapshot IDs in a suggested `etcdr copy` command.
+const MAX_IDS_PER_COMMAND: usize = 20;
 
-/// Lists a cluster in the secondary repositories, unless the user chose one repository.
+/// Lists the snapshots of `cluster` in the secondary repositories. Returns nothing if the user
+/// chose a repository, or if the repository contains external snapshots.
 pub(crate) async fn snapshots(global: &Global, cluster: &ClusterName) -> Vec<SecondarySnapshots> {
     if global.has_typed_repository() || global.settings.config.repository.has_files() {
         return Vec::new();
     }
-    let (found, notes) = replicas::snapshots(&global.settings, cluster, context::now()).await;
+
+    let (snapshots, notes) = replicas::snapshots(&global.settings, cluster, context::now()).await;
     output::notices(&notes, global.quiet);
-    found
+    snapshots
 }
 
-/// Adds to an error which copies hold the snapshot, and how to ask for them. Errors that another
-/// repository would not mend stay as they are.
+/// Adds advice to `error` that names the replicas containing the snapshot, and the command to use
+/// each one. Errors that another repository would not fix are returned unchanged.
 pub(crate) async fn advised(global: &Global, name: &SnapshotName, error: Failure) -> Failure {
     let report = exit::explain(&error, &[]);
-    let mendable =
+    let recoverable_codes =
         [ExitCode::Failed, ExitCode::RepositoryMissing, ExitCode::Damaged, ExitCode::NotCovered];
-    let code = mendable.into_iter().find(|code| *code as u8 == report.exit_code);
+    let code = recoverable_codes.into_iter().find(|code| *code as u8 == report.exit_code);
     let Some(code) = code.filter(|_| exit::is_of_repository(&error)) else { return error };
-    let mut advice = advice(global, name).await;
+
+    let mut advice = replica_suggestions(global, name).await;
     if code == ExitCode::Damaged && *name == SnapshotName::latest() {
-        let now = "If continuous backup is enabled, use `now` instead of `latest` to avoid losing \
+        let hint = "If continuous backup is enabled, use `now` instead of `latest` to avoid losing \
                    data.";
-        advice.push(now.into());
+        advice.push(hint.into());
     }
     if advice.is_empty() {
         return error;
     }
-    let advice = advice.into_iter().fold(Message::default(), |all, more| all.then(more).then(" "));
+
+    let advice = advice
+        .into_iter()
+        .fold(Message::default(), |joined, sentence| joined.then(sentence).then(" "));
     let next = advice.then(Message::from_fields(&report.next, &report.next_parts));
     CliError { what: report.error, safe: report.safe.into(), next, code }.into()
 }
 
-/// Which copies hold snapshots that are damaged here, with the command that brings them back.
+/// Returns one message for each replica that contains some of the `damaged` snapshots, with the
+/// command that repairs them.
 pub(crate) async fn mending(global: &Global, damaged: &[SnapshotId]) -> Vec<Message> {
     if damaged.is_empty() {
         return Vec::new();
     }
-    let here = global.settings.config.repository.called();
-    let found = replicas::holding(&global.settings, damaged).await;
-    let sentences = found.iter().map(|(repository, ids)| {
-        let named = ids.iter().take(MAX_NAMED);
-        let mut command = named
+
+    let destination = global.settings.config.repository.called();
+    let copies = replicas::holding(&global.settings, damaged).await;
+    let messages = copies.iter().map(|(repository, ids)| {
+        let listed_ids = ids.iter().take(MAX_IDS_PER_COMMAND);
+        let mut command = listed_ids
             .fold(Subcommand::Copy.command(), SuggestedCommand::value)
             .args(["--cluster"])
             .value(&global.cluster)
             .args(["--repository"])
             .value(repository)
             .args(["--to"])
-            .value(here);
+            .value(destination);
         if let Some(file) = &global.config {
             command = command.args(["--config"]).value(file.display());
         }
 
         let count = match (ids.len(), damaged.len()) {
             (1, 1) => "a copy".to_owned(),
-            (some, all) => format!("copies of {some} of the {all} damaged snapshots"),
+            (available, total) => format!("copies of {available} of the {total} damaged snapshots"),
         };
         message![
             format!("Repository {repository} has {count}. To repair the damage, run "),
             command
         ]
     });
-    sentences.collect()
+    messages.collect()
 }
 
-/// Which copies hold a snapshot, with the command that was typed for each.
-async fn advice(global: &Global, name: &SnapshotName) -> Vec<Message> {
-    let found = replicas::look(&global.settings, name, context::now()).await;
-    let sentences = found.iter().map(|one| {
-        let command = again(std::env::args_os().skip(1), &one.repository, name, &one.wanted);
-        let (repository, count) = (&one.repository, one.snapshots);
+/// Returns one message for each replica that contains the snapshot `name`, with the command line
+/// that uses that replica.
+async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Message> {
+    let candidates = replicas::look(&global.settings, name, context::now()).await;
+    let messages = candidates.iter().map(|replica| {
+        let command = rewrite_command_line(
+            std::env::args_os().skip(1),
+            &replica.repository,
+            name,
+            &replica.wanted,
+        );
+        let repository = &replica.repository;
+        let count = replica.snapshots;
         let noun = if count == 1 { "snapshot" } else { "snapshots" };
         message![
             format!("Repository {repository} has "),
-            Message::code(&one.wanted),
+            Message::code(&replica.wanted),
             format!(" ({count} {noun} in total). To use it, run "),
             command,
             "."
         ]
     });
-    sentences.collect()
+    messages.collect()
 }
 
-/// The command line that was typed, with another repository and what it has.
-fn again(
-    words: impl Iterator<Item = OsString>,
+/// Rewrites the command line `args` to use `repository`, and replaces the snapshot `name` with
+/// `replacement`.
+fn rewrite_command_line(
+    args: impl Iterator<Item = OsString>,
     repository: &str,
     name: &SnapshotName,
-    wanted: &str,
+    replacement: &str,
 ) -> SuggestedCommand {
     let mut command = Subcommand::Rerun.command();
-    let (mut words, mut named) = (words.map(|word| word.to_string_lossy().into_owned()), false);
-    while let Some(word) = words.next() {
-        if word == "--repository" {
-            words.next();
-        } else if !word.starts_with("--repository=") {
-            let is_name = !named && word.parse::<SnapshotName>().is_ok_and(|word| word == *name);
-            named |= is_name;
-            command = command.value(if is_name { wanted } else { &word });
+    let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
+    let mut is_replaced = false;
+
+    while let Some(arg) = args.next() {
+        if arg == "--repository" {
+            args.next();
+        } else if !arg.starts_with("--repository=") {
+            let is_name = !is_replaced && arg.parse::<SnapshotName>().is_ok_and(|arg| arg == *name);
+            is_replaced |= is_name;
+            command = command.value(if is_name { replacement } else { &arg });
         }
     }
+
     command.args(["--repository"]).value(repository)
 }
 
@@ -125,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_is_the_one_that_was_typed_with_another_repository() {
+    fn rewritten_command_line_uses_replica_and_snapshot_id() {
         let id: SnapshotId = "20261122T070000Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
         let latest = SnapshotName::latest();
         let cases = [
@@ -133,10 +152,13 @@ mod tests {
             ("restore --repository s3://a latest", "etcdr restore ID --repository fra"),
             ("--repository=s3://a restore latest", "etcdr restore ID --repository fra"),
         ];
-        for (typed, expected) in cases {
-            let words = typed.split(' ').map(OsString::from);
+        for (command_line, expected) in cases {
+            let args = command_line.split(' ').map(OsString::from);
             let expected = expected.replace("ID", &id.to_string());
-            assert_eq!(again(words, "fra", &latest, &id.to_string()).to_string(), expected);
+            assert_eq!(
+                rewrite_command_line(args, "fra", &latest, &id.to_string()).to_string(),
+                expected
+            );
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::failure::Result;
 use crate::options::Global;
 use crate::{context, name_cache, output, progress, replicas, times};
 
-/// Whether a name may refer to a point in time between two snapshots.
+/// The flag that controls whether a name may refer to a point in time between two snapshots.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct MomentFlags {
     /// Ignore the change archive. @TIME and @rREVISION then select the last snapshot at or before
@@ -27,17 +27,20 @@ pub(crate) struct MomentFlags {
 }
 
 impl MomentFlags {
-    /// For commands that only work on snapshots.
+    /// The flags for commands that operate only on snapshots.
     pub(crate) const SNAPSHOT_ONLY: Self = Self { snapshot_only: true };
 }
 
-/// Parses a `NAME|FILE|DIR` argument. An existing path wins, except for a directory that is called
-/// like a relative name, such as `latest`, and is not a data directory.
+/// Parses a `NAME|FILE|DIR` argument.
+///
+/// An existing path takes precedence over a snapshot name. The exception is a directory with a
+/// relative snapshot name, such as `latest`, that is not an etcd data directory.
 pub(crate) fn reference(global: &Global, argument: &Path) -> Result<Reference> {
     let text = argument.to_string_lossy();
     let is_relative_name = || text.parse().is_ok_and(|name: SnapshotName| name.is_relative());
-    let is_namesake = argument.is_dir() && is_relative_name() && !argument.join(DATABASE).exists();
-    if argument.exists() && !is_namesake {
+    let is_unrelated_directory =
+        argument.is_dir() && is_relative_name() && !argument.join(DATABASE).exists();
+    if argument.exists() && !is_unrelated_directory {
         return Ok(Reference::Path(argument.to_owned()));
     }
 
@@ -48,35 +51,40 @@ pub(crate) fn reference(global: &Global, argument: &Path) -> Result<Reference> {
         Err(_) => !text.contains('/'),
     };
     if !is_name {
-        let what = format!("no such file or directory: {text}");
-        return Err(CliError::usage(what, "Check the path.").into());
+        let message = format!("no such file or directory: {text}");
+        return Err(CliError::usage(message, "Check the path.").into());
     }
     Ok(Reference::Name(name?))
 }
 
-/// The result of a lookup, after its notices were printed.
+/// A value returned by the resolver, whose notices have already been printed.
 pub(crate) struct Resolved<T> {
+    /// The resolved name or source.
     pub(crate) value: T,
-    /// The command's settings, switched to the repository that holds the value.
+    /// The command's options, switched to the repository that contains the value.
     pub(crate) global: Global,
+    /// The warnings and notes from the resolver.
     pub(crate) notices: Vec<Notice>,
 }
 
 impl<T> Resolved<T> {
-    /// Returns the exit code for a command that otherwise succeeded, other than a restore.
+    /// Returns the exit code that the notices imply for a command that otherwise succeeded. Does
+    /// not apply to restores.
     pub(crate) fn code(&self) -> ExitCode {
         exit_code::of_resolution(&self.notices)
     }
 }
 
-/// The resolver of one command.
+/// A resolver that is configured from a command's options and prints its notices.
 pub(crate) struct Lookup<'a> {
     global: &'a Global,
+    /// The underlying resolver, which prints no notices.
     pub(crate) resolver: Resolver<'a>,
 }
 
 impl<'a> Lookup<'a> {
-    /// For a command that only reads: it considers every repository, unless the user chose one.
+    /// Creates a lookup for a read-only command. It searches every repository, unless the user
+    /// chose one.
     pub(crate) fn new(global: &'a Global, flags: MomentFlags) -> Self {
         let scope = if global.has_typed_repository() {
             Scope::OneRepository
@@ -94,14 +102,15 @@ impl<'a> Lookup<'a> {
         Self { global, resolver }
     }
 
-    /// For a command that modifies the repository, or has already selected one.
+    /// Creates a lookup that is limited to the current repository, for a command that modifies the
+    /// repository or has already selected one.
     pub(crate) fn in_one_repository(global: &'a Global, flags: MomentFlags) -> Self {
         let mut lookup = Self::new(global, flags);
         lookup.resolver.scope = Scope::OneRepository;
         lookup
     }
 
-    /// Selects the repository for a name, and returns the name to resolve there.
+    /// Selects the repository for `name`, and returns the name to resolve in that repository.
     pub(crate) async fn select(&self, name: &SnapshotName) -> Result<Resolved<SnapshotName>> {
         let selection = self.resolver.select(name).await;
         output::notices(&selection.notices, self.global.quiet);
@@ -110,18 +119,19 @@ impl<'a> Lookup<'a> {
         Ok(Resolved { value: selection.name, global, notices: selection.notices })
     }
 
-    /// Resolves a reference without building the database of a point in time.
+    /// Resolves a reference. For a point in time, the database is not built.
     pub(crate) async fn find(
         &self,
         reference: &Reference,
     ) -> Result<Resolved<Source<FoundMoment>>> {
         self.check(reference)?;
         let resolved = self.report(reference, self.resolver.find(reference).await).await?;
-        remember_names(&resolved.global, &resolved.value);
+        cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)
     }
 
-    /// Resolves a reference, and builds the database of a point in time with its whole history.
+    /// Resolves a reference. For a point in time, builds the database with its full revision
+    /// history.
     pub(crate) async fn build(
         &self,
         reference: &Reference,
@@ -132,11 +142,11 @@ impl<'a> Lookup<'a> {
             BuildOptions { history: History::All, file, progress: &self.resolver.progress };
         let resolved =
             self.report(reference, self.resolver.build(reference, options).await).await?;
-        remember_names(&resolved.global, &resolved.value);
+        cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)
     }
 
-    /// Rejects a name if no repository is configured.
+    /// Returns a usage error if `reference` is a snapshot name and no repository is configured.
     pub(crate) fn check(&self, reference: &Reference) -> Result<()> {
         match reference {
             Reference::Name(_) if !self.global.names_repository() => {
@@ -146,7 +156,8 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// Prints the notices of a resolution. An error names the other repositories that could help.
+    /// Prints the notices of a resolution and returns its result. An error is extended with advice
+    /// about other repositories that contain the snapshot.
     pub(crate) async fn report<T>(
         &self,
         reference: &Reference,
@@ -165,7 +176,8 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Finds a snapshot in a repository that the command modifies or copies from.
+/// Finds a snapshot in `repository` only, for a command that modifies it or copies from it. Returns
+/// the snapshot ID and the exit code that the notices imply.
 pub(crate) async fn snapshot_in(
     global: &Global,
     repository: &Repository,
@@ -173,16 +185,16 @@ pub(crate) async fn snapshot_in(
 ) -> Result<(SnapshotId, ExitCode)> {
     let identities = Identities::none();
     let mut notices = Vec::new();
-    let found =
+    let result =
         resolve::find_snapshot(&finder(global, repository, &identities), name, &mut notices).await;
     output::notices(&notices, global.quiet);
 
-    let snapshot = found?;
+    let snapshot = result?;
     name_cache::note_snapshots(global, snapshot.listing.ids);
     Ok((snapshot.id, exit_code::of_notices(&notices)))
 }
 
-/// Returns a finder that checks the repository against this host's state directory.
+/// Returns a finder that checks the repository against this host's local state.
 pub(crate) fn finder<'a>(
     global: &'a Global,
     repository: &'a Repository,
@@ -192,8 +204,8 @@ pub(crate) fn finder<'a>(
     finder.with_memory(Memory::of(&global.settings))
 }
 
-/// Keeps the listed snapshot IDs for shell completion.
-fn remember_names<P>(global: &Global, source: &Source<P>) {
+/// Caches the listed snapshot IDs for shell completion.
+fn cache_snapshot_ids<P>(global: &Global, source: &Source<P>) {
     if let Source::Snapshot(_, snapshot) = source {
         name_cache::note_snapshots(global, snapshot.listing.ids.clone());
     }

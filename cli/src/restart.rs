@@ -1,25 +1,30 @@
-//! Starts the program once more, in the same process, with an environment that it can use: with
-//! settings of glibc's allocator, so that memory that was freed goes back to the system, and with
-//! [`corrected`] variables.
+//! Re-executes etcdr in the same process, with glibc allocator settings and [`corrected`]
+//! environment variables.
 //!
-//! glibc gives up to eight times as many arenas as there are cores to the threads that ask, and
-//! each keeps what was freed in it. Frames of megabytes wander between our threads, so that a
-//! restore held twice what it used. It also learns from the first large buffer that is freed to
-//! keep such buffers, and a restore that is done with its frames still held them while it read back
-//! what it wrote. glibc takes both settings from the environment at start and from nowhere else
-//! that safe code can reach, so the program starts itself once more, in the same process. Other C
+//! The allocator settings make glibc return freed memory to the operating system. By default, glibc
+//! creates up to eight arenas per core, and each arena retains the memory that was freed in it.
+//! etcdr passes frames of several megabytes between threads, so a restore would retain twice the
+//! memory that it uses. glibc also starts to retain large buffers after the first one is freed, so
+//! a restore would keep its frames while it reads back the data that it wrote. Safe code can change
+//! these two behaviors only through environment variables, which glibc reads at startup. Other C
 //! libraries ignore the variables.
 //!
-//! A global allocator instead was measured on 1.35 GB, side by side with this (peak memory, time
-//! against ours): restore 49 MiB here, mimalloc 141 MiB (1.02), jemalloc 83 MiB (0.99); semantic
-//! check 75, 163 (0.96) and 90 MiB (0.94); import 48, 75 (0.90) and 58 MiB (0.95). Memory counts
-//! for more than those few percent: a sidecar has a limit.
+//! The alternative, a different global allocator, was measured on 1.35 GB of data. The table shows
+//! the peak memory, and in parentheses the run time relative to tuned glibc. Memory matters more
+//! than a few percent of speed, because a sidecar container has a memory limit.
 //!
-//! A release is linked with musl, whose own allocator gives memory back and has no settings. On
-//! 1.38 GB it takes 10 MiB less than here, and a save 1.7 times as long: each buffer of the HTTP/2
-//! stream is mapped anew. dlmalloc and mimalloc mend that for 20 to 60 MiB more.
+//! | Operation | Tuned glibc | mimalloc | jemalloc |
+//! |---|---|---|---|
+//! | Restore | 49 MiB | 141 MiB (1.02) | 83 MiB (0.99) |
+//! | Semantic check | 75 MiB | 163 MiB (0.96) | 90 MiB (0.94) |
+//! | Import | 48 MiB | 75 MiB (0.90) | 58 MiB (0.95) |
 //!
-//! A node that is reloaded starts the program anew in the same way, and its etcd stays.
+//! Release builds link against musl, whose allocator returns freed memory and has no settings. On
+//! 1.38 GB of data, it uses 10 MiB less than tuned glibc, but a save takes 1.7 times as long,
+//! because each buffer of the HTTP/2 stream is mapped separately. dlmalloc and mimalloc avoid this
+//! slowdown at a cost of 20 to 60 MiB.
+//!
+//! `etcdr node` also re-executes itself when it is reloaded, while its etcd keeps running.
 
 use std::ffi::OsString;
 use std::io;
@@ -28,42 +33,51 @@ use std::os::unix::process::CommandExt as _;
 use crate::environment::corrected;
 use crate::signals;
 
-/// Half the peak of the default number of arenas, at the same speed. Buffers from 4 MiB on go back
-/// when they are freed; from 1 MiB on, as it once was, a check of a file spent a fifth of its time
-/// on getting them again.
-const SETTINGS: [(&str, &str); 2] =
+/// The environment variables that tune glibc's allocator.
+///
+/// Two arenas halve the peak memory compared with the default, at the same speed. Buffers of 4 MiB
+/// or more are returned to the operating system when they are freed. With a threshold of 1 MiB,
+/// checking a file spends a fifth of its time reallocating buffers.
+const ALLOCATOR_SETTINGS: [(&str, &str); 2] =
     [("MALLOC_ARENA_MAX", "2"), ("MALLOC_MMAP_THRESHOLD_", "4194304")];
 
-/// Starts this program again, with the settings unless somebody has made one of them. Returns when
-/// there is nothing to do or it cannot be done, as where `/proc` is missing: then more memory is
-/// held, and odd variables are refused.
+/// Re-executes this binary with the allocator settings and trimmed environment variables.
+///
+/// The allocator settings are skipped if either variable is already set. This function returns if
+/// the environment needs no changes, or if re-executing fails, for example because `/proc` is not
+/// mounted. After a failure, the process retains more memory, and untrimmed variables are rejected.
 pub(crate) fn with_usable_environment() {
-    // The second start finds everything as it should be and goes on: the program starts itself
-    // again once at most.
-    let chosen = SETTINGS.iter().any(|(name, _)| std::env::var_os(name).is_some());
-    let (settings, corrected) = (if chosen { &[][..] } else { &SETTINGS }, corrected());
-    if chosen && corrected.is_empty() {
-        // Before anything else: a node that is asked to stop ends its etcd, too.
+    // After re-executing, the environment needs no changes, so this happens at most once.
+    let is_allocator_configured =
+        ALLOCATOR_SETTINGS.iter().any(|(name, _)| std::env::var_os(name).is_some());
+    let settings = if is_allocator_configured { &[][..] } else { &ALLOCATOR_SETTINGS };
+    let corrections = corrected();
+    if is_allocator_configured && corrections.is_empty() {
+        // Catch signals as early as possible, because a supervisor that is told to stop must also
+        // stop its etcd.
         return signals::catch();
     }
+
     let Ok(program) = std::env::current_exe() else { return };
     let mut arguments = std::env::args_os();
     let Some(name) = arguments.next() else { return };
     #[expect(clippy::disallowed_methods, reason = "it takes this process's place and starts none")]
-    let mut again = std::process::Command::new(program);
-    // Returns only when it fails, and then nothing has changed.
-    // `exec` keeps process id, files and signals: whoever started the program notices nothing.
-    let again = again.arg0(name).args(arguments);
-    let _ = again.envs(settings.iter().copied()).envs(corrected).exec();
+    let mut command = std::process::Command::new(program);
+    command.arg0(name).args(arguments).envs(settings.iter().copied()).envs(corrections);
+
+    // `exec` preserves the process ID, open files and signals, so the parent notices no difference.
+    // It returns only on failure, and then nothing has changed.
+    let _ = command.exec();
 }
 
-/// The program as it was typed, which an update may have replaced since.
+/// Returns the name that this binary was invoked with (`argv[0]`). An upgrade may have replaced
+/// that file since.
 pub(crate) fn program() -> OsString {
     std::env::args_os().next().unwrap_or_default()
 }
 
-/// Starts the program that is installed now in the place of this one, with the same arguments.
-/// Returns only when that fails.
+/// Replaces this process with the currently installed binary, using the same arguments. Returns
+/// only on failure.
 #[expect(clippy::disallowed_methods, reason = "it takes this process's place and starts none")]
 pub(crate) fn with_new_program() -> io::Error {
     std::process::Command::new(program()).args(std::env::args_os().skip(1)).exec()

@@ -1,4 +1,4 @@
-//! Commands that work on all clusters of a repository, or on one shard of them.
+//! Selects the clusters for commands that process a whole repository, or one shard of its clusters.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::files::Files;
 use crate::options::{Global, duration};
 use crate::{context, environment, exit, output};
 
-/// Kubernetes gives each pod of an Indexed Job its number in this variable.
-const INDEX: &str = "JOB_COMPLETION_INDEX";
+/// The environment variable in which Kubernetes passes each pod of an Indexed Job its index.
+const JOB_INDEX_VAR: &str = "JOB_COMPLETION_INDEX";
 
-/// Which clusters.
+/// The flags that select all clusters in a repository, or one shard of them.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ClusterFlags {
     /// Process every cluster in the repository, one at a time
@@ -25,11 +25,11 @@ pub(crate) struct ClusterFlags {
 
     /// Process only shard I of N, counting from 0. If only N is given, I is read from
     /// JOB_COMPLETION_INDEX
-    #[arg(long, value_name = "I/N", requires = "all_clusters", value_parser = shard)]
+    #[arg(long, value_name = "I/N", requires = "all_clusters", value_parser = parse_shard)]
     pub(crate) shard: Option<Shard>,
 }
 
-/// What a shard that is started again does not repeat.
+/// The flag that keeps a restarted shard from repeating recent work.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct RepeatFlag {
     /// With --shard, skip clusters whose report is newer than this, so that a restarted shard does
@@ -40,28 +40,31 @@ pub(crate) struct RepeatFlag {
 }
 
 impl RepeatFlag {
-    /// Whether a report of this time stands for the work. One that is dated ahead does not.
-    pub(crate) fn counts(self, written: DateTime<Utc>) -> bool {
-        (context::now() - written).to_std().is_ok_and(|age| age < self.repeat_after)
+    /// Returns `true` if a report from `written_at` is recent enough to skip its cluster. A report
+    /// dated in the future is not.
+    pub(crate) fn counts(self, written_at: DateTime<Utc>) -> bool {
+        (context::now() - written_at).to_std().is_ok_and(|age| age < self.repeat_after)
     }
 }
 
-/// One of several parts.
+/// One of `count` disjoint subsets of the clusters in a repository, numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shard {
     index: u64,
     count: u64,
 }
 
-fn shard(text: &str) -> Result<Shard, String> {
-    Shard::parse(text, environment::variable(INDEX).as_deref())
+/// Parses the value of `--shard`.
+fn parse_shard(text: &str) -> Result<Shard, String> {
+    Shard::parse(text, environment::variable(JOB_INDEX_VAR).as_deref())
 }
 
 impl Shard {
-    fn parse(text: &str, variable: Option<&str>) -> Result<Self, String> {
-        let parts = text.split_once('/').or(variable.map(|index| (index, text)));
-        let (index, count) =
-            parts.ok_or(format!("expected I/N, such as 0/4, because {INDEX} is not set"))?;
+    /// Parses `I/N`, or a plain `N` if `job_index` provides the index.
+    fn parse(text: &str, job_index: Option<&str>) -> Result<Self, String> {
+        let parts = text.split_once('/').or(job_index.map(|index| (index, text)));
+        let (index, count) = parts
+            .ok_or(format!("expected I/N, such as 0/4, because {JOB_INDEX_VAR} is not set"))?;
         match (index.parse(), count.parse()) {
             (Ok(index), Ok(count)) if index < count => Ok(Self { index, count }),
             _ => Err(format!(
@@ -71,56 +74,65 @@ impl Shard {
         }
     }
 
-    /// By the name alone: clusters that come and go move no other one to another shard.
-    fn has(self, cluster: &ClusterName) -> bool {
+    /// Returns `true` if `cluster` belongs to this shard. The result depends only on the name, so
+    /// adding or removing a cluster never moves another one to a different shard.
+    fn contains(self, cluster: &ClusterName) -> bool {
         let digest = Sha256Digest::of(cluster.as_str().as_bytes());
-        let number = digest.as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
-        number % self.count == self.index
+        let hash = digest.as_bytes().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        hash % self.count == self.index
     }
 }
 
 impl ClusterFlags {
-    /// The clusters to work on. `files` are those of the repository, where it holds files.
+    /// Lists the clusters to process. `files` must be set if the repository contains external
+    /// snapshots.
     pub(crate) async fn list(
         self,
         global: &Global,
         files: Option<&Files<'_>>,
     ) -> Result<Vec<ClusterName>> {
-        let mut all = match files {
+        let mut clusters = match files {
             Some(files) => files.repository.clusters().await?,
             None => global.open().await?.clusters().await?,
         };
+
         if let Some(shard @ Shard { index, count }) = self.shard {
-            let total = all.len();
-            all.retain(|cluster| shard.has(cluster));
+            let total = clusters.len();
+            clusters.retain(|cluster| shard.contains(cluster));
             if !global.quiet {
                 let total = counted(total, "cluster");
-                output::say(format!("shard {index}/{count} has {} of {total}", all.len()));
+                output::say(format!("shard {index}/{count} has {} of {total}", clusters.len()));
             }
         }
-        Ok(all)
+
+        Ok(clusters)
     }
 
-    /// Whether this run looks after what belongs to no cluster.
+    /// Returns `true` if this run is shard 0 or is not sharded. That run also handles objects that
+    /// belong to no cluster.
     pub(crate) fn is_first(self) -> bool {
         self.shard.is_none_or(|shard| shard.index == 0)
     }
 }
 
-/// What became of the clusters so far. One that fails does not stop the others.
+/// The results of the clusters processed so far. A failure in one cluster does not stop the others.
 #[derive(Debug, Default)]
 pub(crate) struct Outcomes {
+    /// The exit code of each cluster.
     pub(crate) codes: Vec<ExitCode>,
+    /// The clusters that failed, with their error messages.
     pub(crate) failures: Vec<ClusterFailure>,
 }
 
 impl Outcomes {
-    /// Notes and says an error. One that holds for all clusters is given back.
+    /// Records and prints the error of one cluster. An error that affects all clusters is returned
+    /// instead.
     pub(crate) fn fail(&mut self, cluster: ClusterName, error: Failure) -> Result<()> {
         match exit::code(&error) {
             ExitCode::Interrupted | ExitCode::Usage | ExitCode::Config => return Err(error),
             code => self.codes.push(code),
         }
+
         let report = exit::explain(&error, &[]);
         output::say(format!("error: {cluster}: {}", report.error));
         output::say(format!(" next: {}", report.next));
@@ -128,7 +140,7 @@ impl Outcomes {
         Ok(())
     }
 
-    /// The gravest exit code.
+    /// Returns the most severe exit code of all clusters.
     pub(crate) fn code(&self) -> ExitCode {
         exit_code::most_severe(&self.codes)
     }
@@ -139,19 +151,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_typed_or_comes_from_the_job() {
+    fn shard_index_comes_from_flag_or_job_variable() {
         assert_eq!(Shard::parse("1/4", Some("3")), Ok(Shard { index: 1, count: 4 }));
         assert_eq!(Shard::parse("4", Some("3")), Ok(Shard { index: 3, count: 4 }));
-        for (text, variable) in [("4", None), ("4/4", None), ("0/0", None), ("4", Some("x"))] {
-            assert!(Shard::parse(text, variable).is_err(), "{text}");
+        for (text, job_index) in [("4", None), ("4/4", None), ("0/0", None), ("4", Some("x"))] {
+            assert!(Shard::parse(text, job_index).is_err(), "{text}");
         }
     }
 
-    /// Shards of two versions may run side by side. The numbers are those of Python's hashlib.
+    /// Shards may run different versions of etcdr at the same time, so the assignment must never
+    /// change. The expected sizes were computed with Python's hashlib.
     #[test]
-    fn the_division_is_even_and_never_changes() {
+    fn shard_assignment_is_even_and_stable() {
         let names = || (0..1000).map(|number| format!("c{number}").parse().unwrap());
-        let size = |index| names().filter(|name| Shard { index, count: 4 }.has(name)).count();
+        let size = |index| names().filter(|name| Shard { index, count: 4 }.contains(name)).count();
         assert_eq!([0, 1, 2, 3].map(size), [258, 227, 280, 235]);
     }
 }

@@ -1,5 +1,7 @@
-//! Ids of snapshots in tables: on a terminal their last 8 characters, which every command takes as
-//! a name. In a pipe they are whole.
+//! Abbreviates snapshot IDs in tables.
+//!
+//! On a terminal, an ID is shown as its last 8 characters, which every command accepts as a
+//! snapshot name. In a pipe, IDs are shown in full.
 
 use std::collections::BTreeMap;
 
@@ -7,38 +9,41 @@ use etcdr_schemas::SnapshotId;
 
 use crate::table;
 
-/// How the ids of one table are shown.
+/// The abbreviations of the snapshot IDs in one table.
 pub(crate) struct ShortIds {
-    /// How often each random part is there; empty where ids are shown whole.
-    nonces: BTreeMap<u32, usize>,
-    /// All that stands before the random parts.
-    times: Vec<String>,
+    /// The number of IDs that end with each nonce. Empty if IDs are shown in full.
+    nonce_counts: BTreeMap<u32, usize>,
+    /// The part of each ID before the nonce, which contains the time and revision.
+    id_prefixes: Vec<String>,
 }
 
 impl ShortIds {
-    /// For the ids of a table.
+    /// Collects the IDs of a table. They are abbreviated only if the table has a width limit.
     pub(crate) fn of<'a>(ids: impl Iterator<Item = &'a SnapshotId>) -> Self {
-        Self::fitting(ids, table::width().is_some())
+        Self::with_abbreviation(ids, table::width().is_some())
     }
 
-    fn fitting<'a>(ids: impl Iterator<Item = &'a SnapshotId>, short: bool) -> Self {
-        let mut this = Self { nonces: BTreeMap::new(), times: Vec::new() };
-        for id in ids.filter(|_| short) {
-            *this.nonces.entry(id.nonce()).or_default() += 1;
+    fn with_abbreviation<'a>(ids: impl Iterator<Item = &'a SnapshotId>, abbreviate: bool) -> Self {
+        let mut short_ids = Self { nonce_counts: BTreeMap::new(), id_prefixes: Vec::new() };
+        for id in ids.filter(|_| abbreviate) {
+            *short_ids.nonce_counts.entry(id.nonce()).or_default() += 1;
             let text = id.to_string();
-            this.times.push(text.get(..SnapshotId::LEN - 8).unwrap_or_default().to_owned());
+            let prefix = text.get(..SnapshotId::LEN - 8).unwrap_or_default();
+            short_ids.id_prefixes.push(prefix.to_owned());
         }
-        this
+        short_ids
     }
 
-    /// The id, as short as it names one snapshot.
+    /// Returns the abbreviation of `id`, or the full ID if the abbreviation would be ambiguous.
     pub(crate) fn shown(&self, id: &SnapshotId) -> String {
         let short = format!("{:08x}", id.nonce());
-        // A random part without letters may be a date, or a part of a revision.
-        let digits = short.bytes().all(|byte| byte.is_ascii_digit());
-        let is_in_a_time = || digits && self.times.iter().any(|time| time.contains(&short));
-        match self.nonces.get(&id.nonce()) {
-            Some(1) if !is_in_a_time() => short,
+        // A nonce that has only digits could also match a date or part of a revision.
+        let is_numeric = short.bytes().all(|byte| byte.is_ascii_digit());
+        let occurs_in_prefix =
+            || is_numeric && self.id_prefixes.iter().any(|prefix| prefix.contains(&short));
+
+        match self.nonce_counts.get(&id.nonce()) {
+            Some(1) if !occurs_in_prefix() => short,
             _ => id.to_string(),
         }
     }
@@ -49,8 +54,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_as_short_as_it_names_one_snapshot() {
-        let all = [
+    fn id_is_abbreviated_only_if_unambiguous() {
+        let full_ids = [
             "20261122T070000Z-r00000000000000012345-1a2b3c4d",
             "20261122T080000Z-r00000000000000012345-20261122",
             "20261122T090000Z-r00000000000000012345-00000123",
@@ -58,10 +63,14 @@ mod tests {
             "20261122T110000Z-r00000000000000012345-aaaaaaaa",
             "20261122T120000Z-r00000000000000012345-aaaaaaaa",
         ];
-        let ids: Vec<SnapshotId> = all.iter().map(|id| id.parse().unwrap()).collect();
-        let short = ShortIds::fitting(ids.iter(), true);
+        let ids: Vec<SnapshotId> = full_ids.iter().map(|id| id.parse().unwrap()).collect();
+
+        let short = ShortIds::with_abbreviation(ids.iter(), true);
         let shown: Vec<_> = ids.iter().map(|id| short.shown(id)).collect();
-        assert_eq!(shown, ["1a2b3c4d", all[1], all[2], "77777777", all[4], all[5]]);
-        assert_eq!(ShortIds::fitting(ids.iter(), false).shown(&ids[0]), all[0]);
+        assert_eq!(
+            shown,
+            ["1a2b3c4d", full_ids[1], full_ids[2], "77777777", full_ids[4], full_ids[5]]
+        );
+        assert_eq!(ShortIds::with_abbreviation(ids.iter(), false).shown(&ids[0]), full_ids[0]);
     }
 }

@@ -1,5 +1,5 @@
-//! SIGINT, SIGTERM and SIGHUP. They are heard on a thread of its own, so that a command ends within
-//! a second, whatever it is doing.
+//! Handles SIGINT, SIGTERM and SIGHUP on a dedicated thread, so that a command exits within a
+//! second regardless of what it is doing.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -11,81 +11,92 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
-/// Time from a signal to the end of the process: for aborting uploads and removing what is half
-/// made. What is left after it, the next restore or prune removes.
-const LIMIT: Duration = Duration::from_millis(900);
+/// The time from a signal until the process exits, for aborting uploads and removing partial
+/// output. The next restore or prune removes anything that remains.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// Time that a command may ask for to write down what it has, within the limit.
+/// The grace period that a command may request to save its results. It is part of [`EXIT_TIMEOUT`].
 pub(crate) const WIND_UP: Duration = Duration::from_millis(700);
 
-/// Time in which a command begins to listen.
-const MOMENT: Duration = Duration::from_millis(100);
+/// The time that a newly started command has to register its SIGHUP listener.
+const HANGUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Signals that no longer end the process by themselves, and wait until they are obeyed.
-pub(crate) struct Caught {
+/// Installed signal handlers. Signals are queued instead of terminating the process, until [`obey`]
+/// starts to process them.
+pub(crate) struct SignalHandlers {
     runtime: Runtime,
-    signals: Signals,
+    signals: SignalStreams,
 }
 
-/// Those that were caught before the command line was read.
-static CAUGHT: Mutex<Option<Caught>> = Mutex::new(None);
+/// The handlers that were installed before the command line was parsed.
+static EARLY_HANDLERS: Mutex<Option<SignalHandlers>> = Mutex::new(None);
 
-/// Catches signals from now on. Where that fails, [`obey`] says why.
+/// Installs the signal handlers early. If this fails, [`obey`] tries again and returns the error.
 pub(crate) fn catch() {
-    *CAUGHT.lock().unwrap_or_else(PoisonError::into_inner) = Caught::new().ok();
+    *EARLY_HANDLERS.lock().unwrap_or_else(PoisonError::into_inner) = SignalHandlers::new().ok();
 }
 
-/// From now on, a signal raises `stop`. After the limit or a second signal, `end` ends the process.
-/// An agent winds up by itself, and gets the time of its configuration.
-pub(crate) fn obey(stop: StopFlag, end: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let caught = CAUGHT.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let Caught { runtime, mut signals } = caught.map_or_else(Caught::new, Ok)?;
-    let listening = move || {
+/// Starts the thread that raises `stop` when a signal arrives.
+///
+/// The thread calls `exit_process` after [`EXIT_TIMEOUT`] or on a second signal. An agent shuts
+/// down on its own, and gets its configured grace period instead.
+pub(crate) fn obey(stop: StopFlag, exit_process: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let handlers = EARLY_HANDLERS.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let SignalHandlers { runtime, mut signals } = handlers.map_or_else(SignalHandlers::new, Ok)?;
+
+    let listen = move || {
         runtime.block_on(async {
-            signals.next(&stop).await;
+            signals.wait_for_stop(&stop).await;
             stop.raise();
-            let raised = Instant::now();
-            // A command that had just begun says a moment later how long it winds up.
-            let limit = || stop.grace().map_or(LIMIT, |grace| grace + (LIMIT - WIND_UP));
-            while let Some(left) = limit().checked_sub(raised.elapsed())
-                && timeout(left.min(LIMIT), signals.next(&stop)).await.is_err()
-            {}
+
+            let raised_at = Instant::now();
+            // The timeout is recomputed, because a command that has just started may request its
+            // grace period after the signal arrives.
+            let exit_timeout =
+                || stop.grace().map_or(EXIT_TIMEOUT, |grace| grace + (EXIT_TIMEOUT - WIND_UP));
+            while let Some(remaining) = exit_timeout().checked_sub(raised_at.elapsed())
+                && timeout(remaining.min(EXIT_TIMEOUT), signals.wait_for_stop(&stop)).await.is_err()
+            {
+            }
         });
-        end();
+        exit_process();
     };
-    thread::Builder::new().name("signals".to_owned()).spawn(listening).map(drop)
+
+    thread::Builder::new().name("signals".to_owned()).spawn(listen).map(drop)
 }
 
-impl Caught {
+impl SignalHandlers {
     fn new() -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let entered = runtime.enter();
-        let signals = Signals {
+        let runtime_guard = runtime.enter();
+        let signals = SignalStreams {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             hangup: signal(SignalKind::hangup())?,
         };
-        drop(entered);
+        drop(runtime_guard);
         Ok(Self { runtime, signals })
     }
 }
 
-struct Signals {
+/// The streams of the signals that etcdr handles.
+struct SignalStreams {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl Signals {
-    /// Waits for the next one that ends a command.
-    async fn next(&mut self, stop: &StopFlag) {
+impl SignalStreams {
+    /// Waits for the next signal that stops the command. SIGHUP does so only if the command does
+    /// not handle it.
+    async fn wait_for_stop(&mut self, stop: &StopFlag) {
         loop {
             tokio::select! {
                 _ = self.interrupt.recv() => return,
                 _ = self.terminate.recv() => return,
                 _ = self.hangup.recv() => if !stop.hang_up() {
-                    // A command that has just begun may not listen yet.
-                    tokio::time::sleep(MOMENT).await;
+                    // A command that has just started may not have registered its listener yet.
+                    tokio::time::sleep(HANGUP_RETRY_DELAY).await;
                     if !stop.hang_up() {
                         return;
                     }

@@ -1,4 +1,4 @@
-//! Tables without borders, as kubectl prints them, that fit the terminal: columns go by priority.
+//! Renders borderless tables like kubectl's, and drops columns as needed to fit the terminal.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,75 +8,93 @@ use rustix::termios::tcgetwinsize;
 
 use crate::prose;
 
-/// A column: its title, and how soon it goes when there is no room. 0 always stays; the highest
-/// number goes first.
+/// A column's title and drop order. When the table is too wide, the column with the highest drop
+/// order is omitted first. A column with drop order 0 is never omitted.
 pub(crate) type Column<'a> = (&'a str, u8);
 
-/// Whether tables show everything: `--wide`.
-static WIDE: AtomicBool = AtomicBool::new(false);
+/// Whether `--wide` has disabled the width limit.
+static IS_WIDE: AtomicBool = AtomicBool::new(false);
 
-/// From now on tables show everything, as they do in a pipe.
+/// Disables the width limit for the rest of the process, so that tables are complete, as they are
+/// in a pipe.
 pub(crate) fn widen() {
-    WIDE.store(true, Ordering::Relaxed);
+    IS_WIDE.store(true, Ordering::Relaxed);
 }
 
-/// Columns of the terminal: `COLUMNS`, where it is exported, else those of the terminal on stdout;
-/// `None` where there is none, and where everything is to be shown.
+/// Returns the maximum table width: `COLUMNS` if it is exported, or else the width of the terminal
+/// on stdout. Returns `None` if neither is available or `--wide` is set.
 pub(crate) fn width() -> Option<usize> {
-    if WIDE.load(Ordering::Relaxed) {
+    if IS_WIDE.load(Ordering::Relaxed) {
         return None;
     }
+
     let configured = std::env::var("COLUMNS").ok().and_then(|text| text.parse().ok());
-    let asked = || tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col));
-    configured.or_else(asked).filter(|columns| *columns > 0)
+    let terminal_width = || tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col));
+    configured.or_else(terminal_width).filter(|columns| *columns > 0)
 }
 
-/// Space between two columns.
-const GAP: usize = 2;
-/// Least room for the last column, in which long text is wrapped.
-const LEAST: usize = 16;
+/// The number of spaces between two columns.
+const COLUMN_GAP: usize = 2;
+/// The minimum width to which text in the last column is wrapped.
+const MIN_WRAP_WIDTH: usize = 16;
 
-/// A table that fits `width`, if it can: columns are left out, then the last one is wrapped.
+/// Renders a table that fits `width` if possible, first by dropping columns and then by wrapping
+/// the last column.
 pub(crate) fn fitting<const N: usize>(
     columns: [Column<'_>; N],
     rows: &[[String; N]],
     width: Option<usize>,
 ) -> String {
-    let long = |at: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(at));
-        let cells = cells.map(|cell| escape(cell).chars().count());
-        let title = columns.get(at).map_or(0, |(title, _)| title.len());
-        cells.max().unwrap_or(0).max(title)
+    let measure_column = |index: usize| {
+        let cells = rows.iter().filter_map(|row| row.get(index));
+        let cell_widths = cells.map(|cell| escape(cell).chars().count());
+        let title_width = columns.get(index).map_or(0, |(title, _)| title.len());
+        cell_widths.max().unwrap_or(0).max(title_width)
     };
-    let long: Vec<usize> = (0..N).map(long).collect();
-    let of = |at: &usize| long.get(*at).copied().unwrap_or(0);
-    let mut kept: Vec<usize> = (0..N).collect();
-    let total = |kept: &[usize]| kept.iter().map(|at| of(at) + GAP).sum::<usize>();
-    let priority = |at: &usize| columns.get(*at).map_or(0, |column| column.1);
-    // The last column has no gap behind it.
+    let widths: Vec<usize> = (0..N).map(measure_column).collect();
+    let column_width = |index: &usize| widths.get(*index).copied().unwrap_or(0);
+    let total_width = |visible: &[usize]| {
+        visible.iter().map(|index| column_width(index) + COLUMN_GAP).sum::<usize>()
+    };
+    let drop_order = |index: &usize| columns.get(*index).map_or(0, |column| column.1);
+
+    // The total includes a gap after the last column, which is not printed.
+    let mut visible: Vec<usize> = (0..N).collect();
     while let Some(width) = width
-        && total(&kept) > width + GAP
-        && let Some(goes) = kept.iter().copied().max_by_key(priority)
-        && priority(&goes) > 0
+        && total_width(&visible) > width + COLUMN_GAP
+        && let Some(dropped) = visible.iter().copied().max_by_key(drop_order)
+        && drop_order(&dropped) > 0
     {
-        kept.retain(|at| *at != goes);
+        visible.retain(|index| *index != dropped);
     }
-    let last = kept.last().copied().unwrap_or(0);
-    let room = width.map(|width| (width + of(&last) + GAP).saturating_sub(total(&kept)));
-    let cell = |row: &[String; N], at: usize| {
-        let text = row.get(at).map(|text| escape(text).into_owned()).unwrap_or_default();
-        match room.filter(|_| at == last) {
-            Some(room) => prose::wrapped(&text, room.max(LEAST), room.max(LEAST)).join("\n"),
-            None => text,
+
+    let last = visible.last().copied().unwrap_or(0);
+    let wrap_width = width.map(|width| {
+        let available =
+            (width + column_width(&last) + COLUMN_GAP).saturating_sub(total_width(&visible));
+        available.max(MIN_WRAP_WIDTH)
+    });
+    let render_cell = |row: &[String; N], index: usize| {
+        let text = row.get(index).map(|text| escape(text).into_owned()).unwrap_or_default();
+        match wrap_width {
+            Some(width) if index == last => prose::wrapped(&text, width, width).join("\n"),
+            _ => text,
         }
     };
+
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::TableStyle::new());
-    table.set_header(kept.iter().filter_map(|at| columns.get(*at)).map(|(title, _)| *title));
-    table.add_rows(rows.iter().map(|row| kept.iter().map(|at| cell(row, *at)).collect::<Vec<_>>()));
+    table.set_header(
+        visible.iter().filter_map(|index| columns.get(*index)).map(|(title, _)| *title),
+    );
+    table.add_rows(
+        rows.iter()
+            .map(|row| visible.iter().map(|index| render_cell(row, *index)).collect::<Vec<_>>()),
+    );
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
+
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
@@ -85,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_go_by_priority_until_the_table_fits() {
+    fn columns_are_dropped_in_order_until_table_fits() {
         let columns = [("ID", 0), ("TAKEN", 2), ("SIZE", 1), ("REMARKS", 0)];
         let cells =
             ["x".repeat(20), "y".repeat(20), "12 MiB".to_owned(), "DAMAGED, held".to_owned()];
@@ -109,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_last_column_is_wrapped() {
+    fn long_last_column_is_wrapped() {
         let rows =
             [["a".to_owned(), "newest of day 2026-11-22; newest of week 2026-W47".to_owned()]];
         let text = fitting([("ID", 0), ("WHY", 0)], &rows, Some(30));

@@ -1,7 +1,7 @@
-//! Times as people type them: `02:41`, `5m`, a date, each with or without an offset.
+//! Parses time arguments such as `02:41`, `5m` or a date, with an optional UTC offset.
 //!
-//! A time of day and a date are those of the local zone. A date with a time is UTC, as etcdr's
-//! tables show it.
+//! Without an offset, a time of day or a date alone is in the local time zone. A date with a time
+//! is in UTC, as in etcdr's tables.
 
 use chrono::{
     DateTime, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc,
@@ -15,97 +15,114 @@ use etcdr_schemas::units::{Shown, Span, Zone};
 
 use crate::{context, environment, output};
 
-const FORMS: &str = "expected a time such as 02:41, 5m (ago), 2026-11-22, \"2026-11-22 07:00\" \
-                     (UTC) or 2026-11-22T07:00:00+01:00";
+const TIME_FORMAT_HINT: &str = "expected a time such as 02:41, 5m (ago), 2026-11-22, \
+    \"2026-11-22 07:00\" (UTC) or 2026-11-22T07:00:00+01:00";
 
-/// Lets every argument that is a snapshot's name or a time take these forms.
+/// Installs the parsers from this module on every snapshot name and time argument of `command` and
+/// its subcommands.
 pub(crate) fn everywhere(command: Command) -> Command {
-    let parsed = |arg: Arg| match &arg {
+    let set_parser = |arg: Arg| match &arg {
         _ if is_name(&arg) => arg.value_parser(name),
-        _ if gives(&arg, value_parser!(DateTime<Utc>)) => arg.value_parser(time),
+        _ if has_value_type(&arg, value_parser!(DateTime<Utc>)) => arg.value_parser(time),
         _ => arg,
     };
-    command.mut_args(parsed).mut_subcommands(everywhere)
+    command.mut_args(set_parser).mut_subcommands(everywhere)
 }
 
-/// Whether an argument is the name of a snapshot or moment.
+/// Returns `true` if `arg` takes the name of a snapshot or a point in time.
 pub(crate) fn is_name(arg: &Arg) -> bool {
-    gives(arg, value_parser!(SnapshotName))
+    has_value_type(arg, value_parser!(SnapshotName))
 }
 
-fn gives(arg: &Arg, parser: impl Into<ValueParser>) -> bool {
+/// Returns `true` if `arg` is parsed into the same type that `parser` produces.
+fn has_value_type(arg: &Arg, parser: impl Into<ValueParser>) -> bool {
     arg.get_value_parser().type_id() == parser.into().type_id()
 }
 
-/// Reads the name of a snapshot or moment.
+/// Parses the name of a snapshot or a point in time.
 pub(crate) fn name(text: &str) -> Result<SnapshotName, Error> {
     SnapshotName::parse_with_file_names(text, time)
 }
 
-/// Reads a time, and says what was understood.
+/// Parses a time. Unless the input is an exact timestamp, prints a note with its interpretation.
 pub(crate) fn time(text: &str) -> Result<DateTime<Utc>, String> {
-    understood(text, context::now())
+    parse_and_report(text, context::now())
 }
 
-/// Reads the end of a period. A time of day is the first such moment from its beginning on.
+/// Parses the end of a period that starts at `from`. A time of day refers to its first occurrence
+/// at or after `from`.
 pub(crate) fn end(text: &str, from: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
-    let is_of_day = time_of_day(split_offset(text.trim_start_matches('@')).0).is_some();
-    let next_day = from.checked_add_signed(TimeDelta::days(1) - TimeDelta::milliseconds(1));
-    understood(text, next_day.filter(|_| is_of_day).unwrap_or_else(context::now))
+    let is_time_of_day = parse_time_of_day(split_offset(text.trim_start_matches('@')).0).is_some();
+    let end_of_first_day = from.checked_add_signed(TimeDelta::days(1) - TimeDelta::milliseconds(1));
+    parse_and_report(text, end_of_first_day.filter(|_| is_time_of_day).unwrap_or_else(context::now))
 }
 
-fn understood(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
+/// Parses a time relative to `now`, and prints a note with its interpretation unless the input is
+/// an exact timestamp or `--quiet` is set.
+fn parse_and_report(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
     let text = text.strip_prefix('@').unwrap_or(text);
     if let Ok(exact) = text.parse() {
         return Ok(exact);
     }
-    let named = environment::variable("TZ").and_then(|name| name.parse().ok());
-    let clock = named.map_or(Clock::System, Clock::Named);
-    let at = resolve(text, now.trunc_subsecs(3), &clock)?;
-    // Arguments are still being parsed.
-    if !std::env::args_os().any(|word| word == "--quiet" || word == "-q") {
-        let local = Some(clock.shows(at)).filter(|local| local.naive_local() != at.naive_utc());
-        let local =
-            local.map(|local| local.format(" (%Y-%m-%d %H:%M:%S %:z local time)").to_string());
-        let utc = at.format("%Y-%m-%d %H:%M:%S%.f UTC");
+
+    let named_zone = environment::variable("TZ").and_then(|name| name.parse().ok());
+    let zone = named_zone.map_or(InputZone::System, InputZone::Named);
+    let instant = resolve_time(text, now.trunc_subsecs(3), &zone)?;
+
+    // The arguments are still being parsed, so the flag has to be looked up directly.
+    if !std::env::args_os().any(|arg| arg == "--quiet" || arg == "-q") {
+        let local = zone.to_local(instant);
+        let local_suffix = if local.naive_local() == instant.naive_utc() {
+            String::new()
+        } else {
+            local.format(" (%Y-%m-%d %H:%M:%S %:z local time)").to_string()
+        };
+        let utc = instant.format("%Y-%m-%d %H:%M:%S%.f UTC");
         output::notice(
-            &NoticeKind::TimeResolved
-                .with(format!("interpreting {text} as {utc}{}", local.unwrap_or_default())),
+            &NoticeKind::TimeResolved.with(format!("interpreting {text} as {utc}{local_suffix}")),
         );
     }
-    Ok(at)
+
+    Ok(instant)
 }
 
-/// The clock that somebody has read a time from.
-enum Clock {
-    /// By the rules in this program, which an image without files of zones has, too.
+/// The time zone in which a time argument is interpreted.
+enum InputZone {
+    /// The zone named in `TZ`. Its rules are built into the binary, so it also works in container
+    /// images without time zone files.
     Named(Zone),
+    /// The system's local time zone.
     System,
+    /// A fixed offset that was part of the argument.
     Offset(FixedOffset),
 }
 
-impl Clock {
-    fn shows(&self, at: DateTime<Utc>) -> DateTime<FixedOffset> {
+impl InputZone {
+    /// Converts a UTC instant to the local time in this zone.
+    fn to_local(&self, instant: DateTime<Utc>) -> DateTime<FixedOffset> {
         match self {
-            Self::Named(zone) => zone.local(at),
-            Self::System => at.with_timezone(&Local).fixed_offset(),
-            Self::Offset(offset) => at.with_timezone(offset),
+            Self::Named(zone) => zone.local(instant),
+            Self::System => instant.with_timezone(&Local).fixed_offset(),
+            Self::Offset(offset) => instant.with_timezone(offset),
         }
     }
 
-    /// When it shows a time: never or twice on the days on which it is set.
-    fn moments(&self, shown: NaiveDateTime) -> Vec<DateTime<Utc>> {
-        fn of(zone: &impl TimeZone, shown: NaiveDateTime) -> Vec<DateTime<Utc>> {
-            let found = zone.from_local_datetime(&shown).map(|at| at.to_utc());
-            let mut both: Vec<_> = found.earliest().into_iter().chain(found.latest()).collect();
-            both.dedup();
-            both
+    /// Returns the instants at which this zone has the local time `local`. When the UTC offset
+    /// changes, a local time can occur twice or not at all.
+    fn instants_at(&self, local: NaiveDateTime) -> Vec<DateTime<Utc>> {
+        fn instants_in(zone: &impl TimeZone, local: NaiveDateTime) -> Vec<DateTime<Utc>> {
+            let mapping = zone.from_local_datetime(&local).map(|instant| instant.to_utc());
+            let mut instants: Vec<_> =
+                mapping.earliest().into_iter().chain(mapping.latest()).collect();
+            instants.dedup();
+            instants
         }
+
         match self {
-            Self::System => of(&Local, shown),
-            Self::Offset(offset) => of(offset, shown),
-            Self::Named(zone) => match zone.moments(shown) {
-                Some(Shown::Once(at)) => vec![at],
+            Self::System => instants_in(&Local, local),
+            Self::Offset(offset) => instants_in(offset, local),
+            Self::Named(zone) => match zone.moments(local) {
+                Some(Shown::Once(instant)) => vec![instant],
                 Some(Shown::Twice(first, second)) => vec![first, second],
                 Some(Shown::Never(_)) | None => Vec::new(),
             },
@@ -113,76 +130,93 @@ impl Clock {
     }
 }
 
-fn resolve(text: &str, now: DateTime<Utc>, local: &Clock) -> Result<DateTime<Utc>, String> {
+/// Converts `text` to a single instant. A time of day refers to its most recent occurrence at or
+/// before `now`.
+fn resolve_time(
+    text: &str,
+    now: DateTime<Utc>,
+    local_zone: &InputZone,
+) -> Result<DateTime<Utc>, String> {
     let (rest, offset) = split_offset(text);
-    let typed_clock = offset.map(Clock::Offset);
-    let clock = typed_clock.as_ref().unwrap_or(local);
-    let mut moments = if let Some(time) = time_of_day(rest) {
-        // A time that the clock has skipped yesterday was there the day before.
-        let days = clock.shows(now).date_naive().iter_days().rev().take(3);
-        let past = |day: NaiveDate| -> Vec<_> {
-            clock.moments(day.and_time(time)).into_iter().filter(|at| *at <= now).collect()
+    let explicit_zone = offset.map(InputZone::Offset);
+    let zone = explicit_zone.as_ref().unwrap_or(local_zone);
+
+    let mut instants = if let Some(time) = parse_time_of_day(rest) {
+        // Search three days, because a daylight saving change may have skipped this time yesterday.
+        let days = zone.to_local(now).date_naive().iter_days().rev().take(3);
+        let past_instants = |day: NaiveDate| -> Vec<_> {
+            zone.instants_at(day.and_time(time))
+                .into_iter()
+                .filter(|instant| *instant <= now)
+                .collect()
         };
-        days.map(past).find(|moments| !moments.is_empty()).unwrap_or_default()
+        days.map(past_instants).find(|instants| !instants.is_empty()).unwrap_or_default()
     } else if let Ok(day) = rest.parse::<NaiveDate>() {
-        clock.moments(day.into())
-    } else if let Some(at) = names::time_of(rest) {
-        typed_clock.as_ref().map_or(vec![at], |clock| clock.moments(at.naive_utc()))
+        zone.instants_at(day.into())
+    } else if let Some(instant) = names::time_of(rest) {
+        explicit_zone.as_ref().map_or(vec![instant], |zone| zone.instants_at(instant.naive_utc()))
     } else {
-        ago(text).and_then(|ago| now.checked_sub_signed(ago)).into_iter().collect()
+        parse_duration_ago(text).and_then(|ago| now.checked_sub_signed(ago)).into_iter().collect()
     };
-    moments.retain(|at| (1000..=9999).contains(&at.year()));
-    let exact = |at| clock.shows(at).to_rfc3339_opts(SecondsFormat::AutoSi, true);
-    match moments[..] {
-        [at] => Ok(at),
+
+    instants.retain(|instant| (1000..=9999).contains(&instant.year()));
+    let format_exact =
+        |instant| zone.to_local(instant).to_rfc3339_opts(SecondsFormat::AutoSi, true);
+    match instants[..] {
+        [instant] => Ok(instant),
         [first, second] => Err(format!(
             "{text} is ambiguous because the clocks were set back: use {} or {}",
-            exact(first),
-            exact(second)
+            format_exact(first),
+            format_exact(second)
         )),
-        _ => Err(FORMS.to_owned()),
+        _ => Err(TIME_FORMAT_HINT.to_owned()),
     }
 }
 
-fn time_of_day(text: &str) -> Option<NaiveTime> {
-    ["%H:%M", "%H:%M:%S%.f"].iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok())
+fn parse_time_of_day(text: &str) -> Option<NaiveTime> {
+    ["%H:%M", "%H:%M:%S%.f"].iter().find_map(|format| NaiveTime::parse_from_str(text, format).ok())
 }
 
-/// It needs its unit: a bare number may be meant as a revision, or as an hour.
-fn ago(text: &str) -> Option<TimeDelta> {
+/// Parses a duration before now, such as `5m`. The unit is required, because a bare number could
+/// mean a revision or an hour.
+fn parse_duration_ago(text: &str) -> Option<TimeDelta> {
     let Span(span) = text.strip_prefix('-').unwrap_or(text).parse().ok()?;
     TimeDelta::from_std(span).ok().filter(|_| text.ends_with(char::is_alphabetic))
 }
 
-/// Takes `Z`, `UTC`, `+01:00`, `+0100` or `+01` from the end.
+/// Splits off a trailing UTC offset: `Z`, `UTC`, `+01:00`, `+0100` or `+01`.
 fn split_offset(text: &str) -> (&str, Option<FixedOffset>) {
     if let Some(rest) = text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
         return (rest.trim_end(), FixedOffset::east_opt(0));
     }
-    let split = text.rfind(['+', '-']).map(|at| text.split_at(at)).and_then(|(rest, offset)| {
-        let offset = match offset.len() - usize::from(offset.contains(':')) {
-            5 => offset.parse(),
-            // Without a time of day before it, `-22` is the day of a date.
-            3 if offset.starts_with('+') || rest.contains(':') => format!("{offset}:00").parse(),
-            _ => return None,
-        };
-        Some((rest.trim_end(), Some(offset.ok()?)))
-    });
-    split.unwrap_or((text, None))
+
+    let Some(sign_index) = text.rfind(['+', '-']) else { return (text, None) };
+    let (rest, suffix) = text.split_at(sign_index);
+    let offset = match suffix.len() - usize::from(suffix.contains(':')) {
+        5 => suffix.parse(),
+        // Unless a time of day precedes it, `-22` is the day of a date.
+        3 if suffix.starts_with('+') || rest.contains(':') => format!("{suffix}:00").parse(),
+        _ => return (text, None),
+    };
+
+    match offset {
+        Ok(offset) => (rest.trim_end(), Some(offset)),
+        Err(_) => (text, None),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn in_berlin(text: &str, now: &str) -> Result<String, String> {
-        let clock = Clock::Named("Europe/Berlin".parse().unwrap());
-        let at = resolve(text, format!("2026-{now}:00Z").parse().unwrap(), &clock)?;
-        Ok(at.format("%m-%dT%H:%M:%S%.f").to_string())
+    fn resolve_in_berlin(text: &str, now: &str) -> Result<String, String> {
+        let zone = InputZone::Named("Europe/Berlin".parse().unwrap());
+        let instant = resolve_time(text, format!("2026-{now}:00Z").parse().unwrap(), &zone)?;
+        Ok(instant.format("%m-%dT%H:%M:%S%.f").to_string())
     }
 
     #[test]
-    fn a_time_is_the_last_such_moment() {
+    fn times_resolve_in_local_zone_to_latest_occurrence() {
         let cases = [
             ("02:41", "11-22T07:00", "11-22T01:41:00"),
             ("2:41:10.118", "11-22T07:00", "11-22T01:41:10.118"),
@@ -200,22 +234,29 @@ mod tests {
             ("2026-11-20 02:41:10-05", "11-22T07:00", "11-20T07:41:10"),
             ("2026-11-20+02", "11-22T07:00", "11-19T22:00:00"),
             ("02:41+02", "11-22T07:00", "11-22T00:41:00"),
-            // The clock has skipped it today; it will show it once more.
+            // Daylight saving time: 02:41 is skipped on March 29, and occurs twice on October 25.
             ("02:41", "03-29T07:00", "03-28T01:41:00"),
             ("02:41", "10-25T00:50", "10-25T00:41:00"),
         ];
         for (text, now, expected) in cases {
-            assert_eq!(in_berlin(text, now).as_deref(), Ok(expected), "{text} at {now}");
+            assert_eq!(resolve_in_berlin(text, now).as_deref(), Ok(expected), "{text} at {now}");
         }
     }
 
     #[test]
-    fn what_is_not_one_moment_is_refused() {
-        let both = in_berlin("02:41", "10-25T07:00").unwrap_err();
-        assert!(both.ends_with("2026-10-25T02:41:00+02:00 or 2026-10-25T02:41:00+01:00"), "{both}");
+    fn ambiguous_and_invalid_times_are_rejected() {
+        let error = resolve_in_berlin("02:41", "10-25T07:00").unwrap_err();
+        assert!(
+            error.ends_with("2026-10-25T02:41:00+02:00 or 2026-10-25T02:41:00+01:00"),
+            "{error}"
+        );
         for text in ["", "5", "25:00", "yesterday", "99999999y", "2026-13-01", "11-12-26", "é-éé"]
         {
-            assert_eq!(in_berlin(text, "11-22T07:00"), Err(FORMS.to_owned()), "{text}");
+            assert_eq!(
+                resolve_in_berlin(text, "11-22T07:00"),
+                Err(TIME_FORMAT_HINT.to_owned()),
+                "{text}"
+            );
         }
     }
 }

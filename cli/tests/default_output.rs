@@ -1,4 +1,4 @@
-//! By default, commands omit routine notes and internals. `--wide` and the receipt have them.
+//! Tests that commands print routine notes and internal details only with `--wide` or in a receipt.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 
 use std::path::Path;
@@ -7,9 +7,9 @@ use std::process::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Returns the exit code, and stdout followed by stderr.
+/// Runs etcdr in `dir`. Returns the exit code, and stdout followed by stderr.
 #[expect(clippy::disallowed_methods, reason = "runs the binary under test")]
-fn etcdr(dir: &Path, args: &str) -> (i32, String) {
+fn run_etcdr(dir: &Path, args: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcdr"));
     command.env_clear().current_dir(dir).args(args.split(' '));
     let output = command.args(["--config", "/dev/null"]).output().unwrap();
@@ -17,6 +17,7 @@ fn etcdr(dir: &Path, args: &str) -> (i32, String) {
     (output.status.code().unwrap(), text)
 }
 
+/// Creates a temporary directory that contains a snapshot file named `seed.db`.
 fn directory_with_snapshot() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let seed = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -26,7 +27,7 @@ fn directory_with_snapshot() -> TempDir {
 }
 
 #[test]
-fn a_restore_prints_warnings_and_safety_notes_and_leaves_the_rest_to_the_receipt() {
+fn restore_prints_only_warnings_and_safety_notes_by_default() {
     let two_members = "--name a --initial-cluster a=http://a:1,b=http://b:1";
     // The flags, the codes that are printed, and the codes that are only in the receipt.
     let cases: [(&str, &[&str], &[&str]); 3] = [
@@ -42,12 +43,13 @@ fn a_restore_prints_warnings_and_safety_notes_and_leaves_the_rest_to_the_receipt
     for (flags, printed, hidden) in cases {
         let dir = directory_with_snapshot();
         let args = format!("snapshot restore seed.db --data-dir new {flags}");
-        let (code, output) = etcdr(dir.path(), &args);
+        let (code, output) = run_etcdr(dir.path(), &args);
         assert_eq!(code, 0, "{output}");
 
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         let receipt: Value = serde_json::from_str(&read("new.etcdr-receipt.json")).unwrap();
         let notices = receipt["plan"]["notices"].as_array().unwrap();
+
         for code in [printed, hidden].concat() {
             let notice = notices.iter().find(|notice| notice["code"] == code).expect(code);
             let text = notice["text"].as_str().unwrap();
@@ -58,10 +60,10 @@ fn a_restore_prints_warnings_and_safety_notes_and_leaves_the_rest_to_the_receipt
 }
 
 #[test]
-fn a_dry_run_lists_its_steps_only_with_wide() {
+fn dry_run_lists_steps_only_with_wide() {
     let dir = directory_with_snapshot();
     let run = |flags: &str| {
-        etcdr(dir.path(), &format!("restore --file seed.db --data-dir new --dry-run {flags}"))
+        run_etcdr(dir.path(), &format!("restore --file seed.db --data-dir new --dry-run {flags}"))
     };
     let (json_code, json) = run("--output json");
     let (brief_code, brief) = run("--output table");
@@ -88,17 +90,17 @@ fn inspect_shows_internals_only_with_wide() {
         ("damaged.db", 20, false),
         ("damaged.db --wide", 20, true),
     ] {
-        let (code, output) = etcdr(dir.path(), &format!("inspect {args}"));
+        let (code, output) = run_etcdr(dir.path(), &format!("inspect {args}"));
         assert_eq!((code, output.contains("TXID")), (expected_code, has_internals), "{output}");
     }
 }
 
 #[test]
-fn a_restore_reports_its_result_first_and_stops_the_old_cluster_before_the_start() {
+fn restore_prints_result_first_and_stop_advice_before_start_command() {
     let dir = directory_with_snapshot();
     let restore = |source: &str| {
         let (_, output) =
-            etcdr(dir.path(), &format!("restore --file {source} --data-dir new --replace"));
+            run_etcdr(dir.path(), &format!("restore --file {source} --data-dir new --replace"));
         output
     };
 
@@ -119,10 +121,10 @@ fn a_restore_reports_its_result_first_and_stops_the_old_cluster_before_the_start
 #[test]
 fn verify_and_status_ask_for_a_key_only_where_one_is_needed() {
     let dir = directory_with_snapshot();
-    let run = |args: &str| etcdr(dir.path(), &format!("{args} --repository ./repository"));
-    assert_eq!(etcdr(dir.path(), "keygen --dir keys").0, 0);
-    let (_, created) = run("init --recipient keys/recipient.txt");
-    assert!(created.contains("encrypted to age1"), "{created}");
+    let run = |args: &str| run_etcdr(dir.path(), &format!("{args} --repository ./repository"));
+    assert_eq!(run_etcdr(dir.path(), "keygen --dir keys").0, 0);
+    let (_, init_output) = run("init --recipient keys/recipient.txt");
+    assert!(init_output.contains("encrypted to age1"), "{init_output}");
     run("snapshot import seed.db");
 
     let (code, output) = run("verify latest");

@@ -1,4 +1,5 @@
-//! The binary prints the same notices on stderr, in the string fields and in `notices`.
+//! Tests that stderr and the JSON fields `warnings`, `notes` and `notices` contain the same
+//! notices.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 
 use std::path::Path;
@@ -6,8 +7,9 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
+/// Runs etcdr in `dir` with JSON output, against the repository `./repo`.
 #[expect(clippy::disallowed_methods, reason = "runs the binary under test")]
-fn etcdr(dir: &Path, args: &str) -> Output {
+fn run_etcdr(dir: &Path, args: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcdr"));
     command.env_clear().current_dir(dir).args(args.split(' '));
     command.args(["--config", "/dev/null", "--repository", "./repo", "--output", "json"]);
@@ -20,7 +22,7 @@ fn stderr_and_both_json_fields_have_the_same_notices() {
     let seed = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../restore-engine/tests/data/history-3.5.30.db");
     std::fs::copy(seed, dir.path().join("seed.db")).unwrap();
-    assert!(etcdr(dir.path(), "init --no-encryption").status.success());
+    assert!(run_etcdr(dir.path(), "init --no-encryption").status.success());
 
     let cases: [(&str, &[&str]); 3] = [
         ("snapshot import seed.db --taken-at 2020-01-01T00:00:00Z", &["import.taken_at"]),
@@ -34,23 +36,29 @@ fn stderr_and_both_json_fields_have_the_same_notices() {
         ),
     ];
     for (args, expected) in cases {
-        let output = etcdr(dir.path(), args);
+        let output = run_etcdr(dir.path(), args);
         let stderr = String::from_utf8(output.stderr).unwrap();
         let report: Value = serde_json::from_slice(&output.stdout).expect(&stderr);
-        // A restore receipt has them in its plan.
+
+        // A restore receipt stores its notices in the plan.
         let report = report.get("plan").unwrap_or(&report);
         let notices = report["notices"].as_array().unwrap();
 
         for code in expected {
             assert!(notices.iter().any(|notice| notice["code"] == *code), "{code}: {report:#}");
         }
+
         for (level, field) in [("warning", "warnings"), ("note", "notes")] {
-            let typed = notices.iter().filter(|notice| notice["level"] == level);
-            let typed: Vec<_> = typed.map(|notice| notice["text"].clone()).collect();
+            let notice_texts = notices.iter().filter(|notice| notice["level"] == level);
+            let notice_texts: Vec<_> = notice_texts.map(|notice| notice["text"].clone()).collect();
             let printed =
                 stderr.lines().filter_map(|line| line.strip_prefix(&format!("{level}: ")));
-            assert_eq!(report[field].as_array().cloned().unwrap_or_default(), typed, "{args}");
-            assert_eq!(typed, printed.collect::<Vec<_>>(), "{args}");
+            assert_eq!(
+                report[field].as_array().cloned().unwrap_or_default(),
+                notice_texts,
+                "{args}"
+            );
+            assert_eq!(notice_texts, printed.collect::<Vec<_>>(), "{args}");
         }
 
         let has_warning = notices.iter().any(|notice| notice["level"] == "warning");

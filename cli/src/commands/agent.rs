@@ -46,7 +46,7 @@ pub(in crate::commands) struct Args {
     request: Option<Request>,
 }
 
-/// What a running agent can be asked to do.
+/// A request to a running agent, or another subcommand of `etcdr agent`.
 #[derive(Debug, clap::Subcommand)]
 enum Request {
     /// Pause one or all schedules, on this agent or on all agents
@@ -75,7 +75,7 @@ enum Request {
     },
 }
 
-/// Which agent.
+/// The flags for connecting to a running agent.
 #[derive(Debug, clap::Args)]
 struct AgentAddress {
     /// Agent address. Either unix:///path/to/agent.sock or https://HOST:PORT [default: the socket
@@ -96,35 +96,40 @@ impl Request {
             Self::HostTools(args) => args.run(stop).await,
             Self::Defragment { force, agent } => {
                 let client = agent.files.connect(agent.agent.as_deref(), global).await?;
-                let (lines, complete) = client.defragment(force).await?;
+                let (lines, is_complete) = client.defragment(force).await?;
                 match lines.as_slice() {
                     [] => output::say("no member needed defragmentation"),
                     lines => output::lines(lines)?,
                 }
-                Ok(if complete { ExitCode::Done } else { ExitCode::Failed })
+                Ok(if is_complete { ExitCode::Done } else { ExitCode::Failed })
             }
         }
     }
 }
 
-/// The settings of an agent: its file counts, and nothing that was typed.
+/// Loads the agent's settings into `global`. They come only from the configuration file, never from
+/// flags.
 pub(in crate::commands) fn settle(global: &mut Global) -> Result<(), CliError> {
     let path = global.config_path().ok_or_else(config::missing)?;
     let settings = config::settings_of_agent(&path);
     let settings = settings.map_err(|problems| config::invalid(&path, &problems))?;
+
     global.cluster = settings.config.cluster.clone();
     *global.settings = settings;
     Ok(())
 }
 
-/// Refuses what was typed for an agent and only its file can say. Environment variables are for the
-/// commands of the machine, and are ignored.
-pub(in crate::commands) fn refuse_ignored(typed: &ArgMatches) -> Result<(), CliError> {
-    let by_hand = |id: &str| typed.value_source(id) == Some(ValueSource::CommandLine);
-    let Some((_, flag, key)) = agent_flags::REJECTED.into_iter().find(|(id, ..)| by_hand(id))
+/// Rejects command-line flags for settings that an agent reads only from its configuration file.
+/// The corresponding environment variables are meant for other commands on the host, and are
+/// ignored.
+pub(in crate::commands) fn refuse_ignored(matches: &ArgMatches) -> Result<(), CliError> {
+    let is_on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let Some((_, flag, key)) =
+        agent_flags::REJECTED.into_iter().find(|(id, ..)| is_on_command_line(id))
     else {
         return Ok(());
     };
+
     Err(CliError {
         what: format!(
             "the agent does not accept {flag}: it reads its settings only from the configuration \
@@ -137,7 +142,7 @@ pub(in crate::commands) fn refuse_ignored(typed: &ArgMatches) -> Result<(), CliE
 }
 
 impl Args {
-    /// Whether this process is the agent, and not one that asks it.
+    /// Returns `true` if this process runs the agent itself, rather than one of its subcommands.
     pub(super) const fn runs(&self) -> bool {
         self.request.is_none()
     }
@@ -146,54 +151,60 @@ impl Args {
         if let Some(request) = self.request {
             return request.run(global, &stop).await;
         }
+
         let path = global.config_path().ok_or_else(config::missing)?;
         begin(global, &path);
-        let outside = outside(global, &path, notify, sd_notify::watchdog_enabled())?;
+        let environment = outside(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
         let mut settings = (*global.settings).clone();
+
         if settings.config.has_etcd() {
-            etcdr_agent::serve(settings, outside, &stop).await?;
+            etcdr_agent::serve(settings, environment, &stop).await?;
         } else {
-            // Its drills are commands, and keep their reports where commands do.
+            // In monitor-only mode, drills run as commands, and store their reports in the same
+            // place as other commands do.
             settings.user_state = context::user_state();
-            etcdr_agent::night_watch::serve(settings, outside, &stop).await?;
+            etcdr_agent::night_watch::serve(settings, environment, &stop).await?;
         }
+
         tracing::info!("stopped");
         Ok(ExitCode::Done)
     }
 }
 
-/// Begins the log of a process that runs for long.
+/// Initializes logging for a long-running process, and logs its startup message.
 pub(in crate::commands) fn begin(global: &Global, path: &Path) {
     begin_log(global);
-    let (config, version) = (path.display(), context::VERSION);
+    let config = path.display();
+    let version = context::VERSION;
     tracing::info!(agent = name(global), %config, version, "starting");
 }
 
-/// Logs as the configuration says.
+/// Initializes logging with the format and level in the agent's configuration.
 pub(in crate::commands) fn begin_log(global: &Global) {
     let agent = &global.settings.config.agent;
     let configured = if agent.log_format.is_json() { LogFormat::Json } else { LogFormat::Text };
-    // How this process writes its lines moves no backup: here a flag counts.
+    // Unlike other flags, `--log-format` overrides the file, because it does not affect backups.
     let format = global.log_format.unwrap_or(configured);
-    crate::start_logging(format, &directives(&agent.log_level), true);
+    crate::start_logging(format, &log_directives(&agent.log_level), true);
 }
 
-/// The name that this process writes under.
+/// Returns the configured name of the agent, or else the host name.
 pub(in crate::commands) fn name(global: &Global) -> String {
     global.settings.config.agent.name.clone().unwrap_or_else(machine_name)
 }
 
-/// What an agent needs of this process.
+/// Builds the agent's interface to this process, including the clock, randomness and the
+/// configuration loader.
 pub(in crate::commands) fn outside(
     global: &Global,
     path: &Path,
     notify: impl Fn(Notice) + Send + Sync + 'static,
     watchdog: Option<Duration>,
 ) -> Result<Outside> {
-    let file = path.to_owned();
+    let config_path = path.to_owned();
     Ok(Outside {
-        drill: drills(path)?,
-        load: Box::new(move || config::settings_of_agent(&file)),
+        drill: drill_program(path)?,
+        load: Box::new(move || config::settings_of_agent(&config_path)),
         name: name(global),
         instance: context::random_hex::<8>()?,
         tool_version: context::VERSION.to_owned(),
@@ -204,12 +215,14 @@ pub(in crate::commands) fn outside(
     })
 }
 
-/// How the agent starts a drill: this program, with the agent's file. Variables that stand over
-/// keys of the file are left out: an agent looks at its file only.
-fn drills(config: &Path) -> Result<DrillProgram> {
+/// Returns the command that the agent runs for a drill: this binary with the agent's configuration
+/// file. Environment variables that would override the file are removed, because an agent uses only
+/// the file.
+fn drill_program(config: &Path) -> Result<DrillProgram> {
     let config = context::absolute(config)?.display().to_string();
-    let over = |name: &OsStr| name.to_string_lossy().starts_with("ETCD");
-    let environment = std::env::vars_os().filter(|(name, _)| !over(name)).collect();
+    let is_override = |name: &OsStr| name.to_string_lossy().starts_with("ETCD");
+    let environment = std::env::vars_os().filter(|(name, _)| !is_override(name)).collect();
+
     Ok(DrillProgram {
         program: "/proc/self/exe".into(),
         args: ["drill", "--quiet", "--output", "json", "--config", &config]
@@ -223,8 +236,8 @@ fn drills(config: &Path) -> Result<DrillProgram> {
     })
 }
 
-/// Reports to systemd, where that waits for it.
-fn notify(notice: Notice) {
+/// Sends a state change to systemd. Does nothing if the process does not run under systemd.
+fn notify_systemd(notice: Notice) {
     let state = match notice {
         Notice::Ready => NotifyState::Ready,
         Notice::Alive => NotifyState::Watchdog,
@@ -233,17 +246,18 @@ fn notify(notice: Notice) {
     let _ = sd_notify::notify(&[state]);
 }
 
-/// What is logged at a level. The store's library logs each of its retries at `info`: a store that
-/// is gone for hours would fill the log with them, and the agent itself reports what became of
-/// them.
-fn directives(level: &str) -> String {
+/// Returns the log filter directives for `level`.
+///
+/// `object_store` logs every retry at `info`, which would flood the log during a long storage
+/// outage. The agent reports the outcome of those requests itself.
+fn log_directives(level: &str) -> String {
     match level {
         "info" => "info,object_store=warn".to_owned(),
         other => other.to_owned(),
     }
 }
 
-/// What the machine is called.
+/// Returns the host name.
 pub(super) fn machine_name() -> String {
     let uname = rustix::system::uname();
     uname.nodename().to_string_lossy().into_owned()

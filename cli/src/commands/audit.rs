@@ -1,4 +1,4 @@
-//! `etcdr audit`: from the flags to an audit of one cluster or all, and its exit code.
+//! `etcdr audit`: checks the integrity of the backups of one cluster or all clusters.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,15 +64,15 @@ pub(super) struct Args {
     order: Option<OrderArg>,
 
     /// Check only a random sample, such as 10% or 5 [default: all]
-    #[arg(long, value_name = "PART", value_parser = sizes::sample)]
+    #[arg(long, value_name = "PART", value_parser = sizes::parse_sample)]
     sample: Option<AuditSample>,
 
     /// Repeat the sample of an earlier audit, using the seed from its report
-    #[arg(long, value_name = "HEX", value_parser = sizes::seed)]
+    #[arg(long, value_name = "HEX", value_parser = sizes::parse_seed)]
     seed: Option<u64>,
 
     /// Maximum amount of data to read, such as 50GiB. Continue later with --resume
-    #[arg(long, value_name = "SIZE", value_parser = sizes::bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = sizes::parse_size)]
     max_bytes: Option<u64>,
 
     /// Start no more checks after this long, such as 2h. Continue later with --resume
@@ -124,10 +124,10 @@ enum OrderArg {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
-        over.set("--grace", "prune.grace", self.grace.map(Span));
+    /// Adds the flags that override settings in the configuration file.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+        overrides.set("--grace", "prune.grace", self.grace.map(Span));
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -141,68 +141,81 @@ impl Args {
                 }
             }
         };
+
         if self.last {
             let (report, key) = audit::last(&repository, &files::cluster(global).await?).await?;
             output::say(format!("{key}:"));
             let code = exit_code::of_audit(&report, false);
-            output::print(global.output, report, show::one)?;
+            output::print(global.output, report, show::render_report)?;
             return Ok(code);
         }
+
         if let Some(level) = self.level {
             files::check_level(global, level.into())?;
         }
-        let tools = Tools {
+
+        let auditor = Auditor {
             files: Files::open(global).await?,
             stop: Stop::new(stop.wind_up(WIND_UP)),
-            flag: stop,
+            stop_flag: stop,
             progress: progress::for_stderr(global.quiet),
             quiet: global.quiet,
         };
         let mut budget = self.budget();
         if self.clusters.all_clusters {
-            return self.all(global, &repository, &mut budget, tools).await;
+            return self.audit_all_clusters(global, &repository, &mut budget, auditor).await;
         }
+
         let now = context::now();
         let trusted = TrustedRecipients::of(&global.settings, &repository, now).await?;
-        let cluster = match &tools.files {
+        let cluster = match &auditor.files {
             Some(files) => files.cluster().await?,
             None => global.cluster.clone(),
         };
-        let request = self.request(global, cluster, trusted).await?;
-        let report = tools.audit(&repository, &request, &mut budget).await?;
-        let code = exit_code::of_audit(&report, tools.flag.is_raised());
-        let damaged = report.results.iter().filter(|one| one.outcome == AuditOutcome::Damaged);
-        let damaged: Vec<_> = damaged.map(|one| one.id).filter(|_| tools.files.is_none()).collect();
+        let request = self.build_request(global, cluster, trusted).await?;
+        let report = auditor.audit(&repository, &request, &mut budget).await?;
+
+        let code = exit_code::of_audit(&report, auditor.stop_flag.is_raised());
+
+        let damaged: Vec<_> = report
+            .results
+            .iter()
+            .filter(|result| result.outcome == AuditOutcome::Damaged && auditor.files.is_none())
+            .map(|result| result.id)
+            .collect();
         for advice in replicas::mending(global, &damaged).await {
             output::say(advice.to_string());
         }
-        output::print(global.output, report, show::one)?;
+
+        output::print(global.output, report, show::render_report)?;
         Ok(code)
     }
 
-    /// One cluster after the other; one that cannot be audited does not stop the others.
-    async fn all(
+    /// Audits each selected cluster in turn. A cluster that cannot be audited does not stop the
+    /// others.
+    async fn audit_all_clusters(
         &self,
         global: &Global,
         repository: &Repository,
         budget: &mut Budget,
-        tools: Tools<'_>,
+        auditor: Auditor<'_>,
     ) -> Result<ExitCode> {
         let unknown_keys = if self.clusters.is_first() {
             repository.unknown_root_keys().await?
         } else {
             Vec::new()
         };
-        let unknown = |key: String| {
+        let unknown_key_finding = |key: String| {
             kinds::OBJECT_UNKNOWN.at(key, "this object is not part of an etcdr repository")
         };
-        let mut findings: Vec<_> = unknown_keys.into_iter().map(unknown).collect();
+        let mut findings: Vec<_> = unknown_keys.into_iter().map(unknown_key_finding).collect();
+
         let mut audits = Vec::new();
         let now = context::now();
         let trusted = TrustedRecipients::of(&global.settings, repository, now).await?;
-        for cluster in self.clusters.list(global, tools.files.as_ref()).await? {
-            let mut request = self.request(global, cluster.clone(), trusted.clone()).await?;
-            match self.reported(global, repository, &request).await {
+        for cluster in self.clusters.list(global, auditor.files.as_ref()).await? {
+            let mut request = self.build_request(global, cluster.clone(), trusted.clone()).await?;
+            match self.find_recent_report(global, repository, &request).await {
                 Some(last) if last.state == AuditState::Complete => {
                     if !global.quiet {
                         output::say(format!(
@@ -210,38 +223,43 @@ impl Args {
                             last.audit
                         ));
                     }
-                    show::findings(&last);
+                    show::print_findings(&last);
                     audits.push(last);
                     continue;
                 }
                 Some(last) => {
-                    (request.resume, request.selection.level) = (true, Some(last.settings.level));
+                    request.resume = true;
+                    request.selection.level = Some(last.settings.level);
                 }
                 None => {}
             }
-            match tools.audit(repository, &request, budget).await {
+
+            match auditor.audit(repository, &request, budget).await {
                 Ok(report) => audits.push(report),
                 Err(Error::AuditInterrupted) => return Err(Interrupted.into()),
                 Err(error) => findings
                     .push(kinds::CLUSTER_UNCHECKED.at(cluster.to_string(), error.to_string())),
             }
-            if tools.flag.is_raised() {
+            if auditor.stop_flag.is_raised() {
                 break;
             }
         }
-        let stopped = tools.flag.is_raised();
+
+        let is_interrupted = auditor.stop_flag.is_raised();
         let codes: Vec<_> =
-            audits.iter().map(|report| exit_code::of_audit(report, stopped)).collect();
+            audits.iter().map(|report| exit_code::of_audit(report, is_interrupted)).collect();
         for finding in &findings {
             output::say(format!("{}: {}: {}", finding.code, finding.place, finding.message));
         }
+
         let code = exit_code::of_audits(&codes, !findings.is_empty());
-        output::print(global.output, AuditSet { audits, findings }, show::all)?;
+        output::print(global.output, AuditSet { audits, findings }, show::render_reports)?;
         Ok(code)
     }
 
-    /// The report that this shard wrote before it was started again.
-    async fn reported(
+    /// Returns a recent report that covers `request`, so that a restarted shard can reuse or resume
+    /// it. Always returns `None` without `--shard`.
+    async fn find_recent_report(
         &self,
         global: &Global,
         repository: &Repository,
@@ -254,55 +272,60 @@ impl Args {
         (self.repeat.counts(last.written_at) && is_covered).then_some(last)
     }
 
+    /// Returns the size and time limits from `--max-bytes` and `--max-time`.
     fn budget(&self) -> Budget {
         let span = self.max_time.and_then(|time| chrono::Duration::from_std(time).ok());
         let until = span.and_then(|span| context::now().checked_add_signed(span));
         Budget { bytes: self.max_bytes, until, ..Budget::default() }
     }
 
-    async fn request(
+    /// Builds the request for auditing `cluster`.
+    async fn build_request(
         &self,
         global: &Global,
         cluster: ClusterName,
         recipients: TrustedRecipients,
     ) -> Result<AuditRequest> {
         let level = self.level.map(Level::from);
-        // Levels that need no key must not ask for the file that holds one. A resumed audit may be
-        // deeper.
+        // Do not read the key files for levels that need no decryption key. A resumed audit may use
+        // a higher level than the default.
         let identities = match level {
             _ if global.settings.config.repository.has_files() => Identities::none(),
             Some(Level::Manifest | Level::Object) => Identities::none(),
             None if !self.resume => Identities::none(),
             _ => global.identities()?,
         };
+
         let destination = if self.no_report {
             Destination::Nowhere
         } else {
             Destination::Repository(global.settings.signing_key()?)
         };
+
         let order = self.order.map(|order| match order {
             OrderArg::Newest => AuditOrder::Newest,
             OrderArg::OldestVerified => AuditOrder::OldestVerified,
         });
-        let span =
+        let to_time_delta =
             |time: Duration| chrono::Duration::from_std(time).unwrap_or(chrono::Duration::MAX);
         let secondaries = replicas::snapshots(global, &cluster).await;
+
         Ok(AuditRequest {
             cluster,
             secondaries,
             selection: Selection { level, order, sample: self.sample, seed: self.seed },
             resume: self.resume,
             limits: Limits {
-                max_age: self.max_age.map(span),
-                max_verified_age: self.max_verified_age.map(span),
-                grace: span(global.settings.config.prune.grace.0),
+                max_age: self.max_age.map(to_time_delta),
+                max_verified_age: self.max_verified_age.map(to_time_delta),
+                grace: to_time_delta(global.settings.config.prune.grace.0),
             },
             recipients,
             memory: Memory::of(&global.settings),
             identities,
             scratch_dir: Some(std::env::temp_dir()),
             destination,
-            checkpoint: span(self.checkpoint),
+            checkpoint: to_time_delta(self.checkpoint),
             nonce: u32::from_le_bytes(context::random()?),
             seed: u64::from_le_bytes(context::random()?),
             tool_version: context::VERSION.to_owned(),
@@ -310,25 +333,28 @@ impl Args {
     }
 }
 
-struct Tools<'a> {
-    /// What is audited, where the repository holds other programs' files.
+/// The state that is shared by the audits of all clusters in one run.
+struct Auditor<'a> {
+    /// The external snapshots to audit, or `None` for a native repository.
     files: Option<Files<'a>>,
     stop: Stop,
-    flag: StopFlag,
+    stop_flag: StopFlag,
     progress: Arc<dyn Progress>,
     quiet: bool,
 }
 
-impl Tools<'_> {
-    /// Audits one cluster and prints on stderr what was found.
+impl Auditor<'_> {
+    /// Audits one cluster and prints its findings to stderr.
     async fn audit(
         &self,
         repository: &Repository,
         request: &AuditRequest,
         budget: &mut Budget,
     ) -> Result<AuditReport, Error> {
-        let (mut stop, progress) = (self.stop.clone(), &self.progress);
-        let (clock, stop) = (&context::now, &mut stop);
+        let stop = &mut self.stop.clone();
+        let progress = &self.progress;
+        let clock = &context::now;
+
         let audited = match self.files.as_ref().map(Files::fetcher) {
             Some(files) => {
                 audit::run_on_files(files, repository, request, budget, clock, stop).await?
@@ -336,13 +362,14 @@ impl Tools<'_> {
             None => audit::run(repository, request, budget, clock, stop, progress).await?,
         };
         let Audited { report, resumed, key } = audited;
+
         if resumed && !self.quiet {
             output::say(format!(
                 "resumed audit {}, started at {}",
                 report.audit, report.started_at
             ));
         }
-        show::findings(&report);
+        show::print_findings(&report);
         if let Some(key) = key.filter(|_| !self.quiet) {
             output::say(format!("report: {key}"));
         }

@@ -1,4 +1,4 @@
-//! What a restore will do: its source is compared with the newest state in the repository.
+//! Previews the effect of a restore by comparing its source with the latest recovery point.
 
 use std::cmp::Reverse;
 use std::path::Path;
@@ -18,13 +18,17 @@ use crate::options::Global;
 use crate::resolve::{self, Lookup, MomentFlags};
 use crate::{output, scratch};
 
-/// How long the store may take to answer at all: whoever restores a file may have lost it.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Most rows of the table.
-const MOST_ROWS: usize = 20;
+/// The timeout for opening the repository. It is short because a user who restores from a file may
+/// have lost the storage backend.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of rows in the table of changes.
+const MAX_ROWS: usize = 20;
 
-/// Compares what a restore of `source`, a name or a file, keeps with the newest state. `None`
-/// without a repository, and when it cannot be done: a note says why, and no restore depends on it.
+/// Compares the selected keys of `source`, a snapshot name or a file, with the latest recovery
+/// point.
+///
+/// Returns `None` if no repository is configured or the comparison fails. A failure is printed as a
+/// note, and never prevents the restore.
 pub(super) async fn compare(
     global: &Global,
     source: &str,
@@ -33,32 +37,35 @@ pub(super) async fn compare(
     if !global.names_repository() {
         return None;
     }
-    let compared = Box::pin(try_compare(global, source, selection)).await;
-    if let (Err(error), false) = (&compared, global.quiet) {
+
+    let result = Box::pin(try_compare(global, source, selection)).await;
+    if let Err(error) = &result
+        && !global.quiet
+    {
         output::notice(
             &NoticeKind::RestoreNotCompared
                 .with(format!("cannot compare with the latest backup: {error}")),
         );
     }
-    compared.ok()
+    result.ok()
 }
 
 async fn try_compare(global: &Global, source: &str, selection: Selection) -> Result<Comparison> {
-    let opened = tokio::time::timeout(PATIENCE, global.open()).await;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, global.open()).await;
     opened.map_err(Failure::other).context("the storage backend is not responding")??;
 
-    // The restore itself reports the warnings about its source.
+    // Notices are discarded here, because the restore itself reports the warnings about its source.
     let resolver = Lookup::new(global, MomentFlags::default()).resolver;
     let newest = resolver.find(&Reference::Name(SnapshotName::now())).await.result?;
     let restored = resolver.find(&resolve::reference(global, Path::new(source))?).await.result?;
 
-    let newest_position = position(&newest).context("the repository has no snapshots")?;
+    let newest_position = source_position(&newest).context("the repository has no snapshots")?;
     let (base, newest_revision, archived_at) = newest_position;
     let newest_at = archived_at.unwrap_or(base.time());
-    let is_whole = selection.only_prefixes.is_empty() && selection.exclude_prefixes.is_empty();
-    let is_newest = position(&restored)
+    let is_unfiltered = selection.only_prefixes.is_empty() && selection.exclude_prefixes.is_empty();
+    let is_newest = source_position(&restored)
         .is_some_and(|(other_base, revision, _)| (other_base, revision) == (base, newest_revision));
-    if is_whole && is_newest {
+    if is_unfiltered && is_newest {
         return Ok(Comparison { newest_revision, newest_at, kinds: Vec::new() });
     }
 
@@ -67,47 +74,59 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
     Ok(Comparison { newest_revision, newest_at, kinds: restored.compare(newest, selection).await? })
 }
 
-/// Returns the base snapshot of a source in a repository, its revision and its archived time.
-fn position(source: &Source<FoundMoment>) -> Option<(SnapshotId, Revision, Option<DateTime<Utc>>)> {
+/// Returns the base snapshot, the revision and the archive time of `source`, or `None` if it is not
+/// a snapshot or point in time in a repository.
+fn source_position(
+    source: &Source<FoundMoment>,
+) -> Option<(SnapshotId, Revision, Option<DateTime<Utc>>)> {
     match source {
         Source::Snapshot(_, snapshot) => Some((snapshot.id, snapshot.id.revision(), None)),
-        Source::PointInTime(_, found) => Some((found.base, found.revision, found.at)),
+        Source::PointInTime(_, point) => Some((point.base, point.revision, point.at)),
         _ => None,
     }
 }
 
-/// Lines for people, with names escaped: the sums, and the kinds that lose and gain most.
+/// Renders the comparison as lines of text: the totals, and the kinds with the most removed and
+/// restored keys. Names are escaped.
 pub(super) fn render(Comparison { newest_revision, newest_at, kinds }: &Comparison) -> Vec<String> {
     let sum = |count: fn(&KindChanges) -> u64| kinds.iter().map(count).sum::<u64>();
-    let sums = match (sum(|one| one.vanish), sum(|one| one.come_back), sum(|one| one.change)) {
+    let removed = sum(|changes| changes.vanish);
+    let restored = sum(|changes| changes.come_back);
+    let changed = sum(|changes| changes.change);
+    let totals = match (removed, restored, changed) {
         (0, 0, 0) => "no differences".to_owned(),
-        (vanish, back, change) => format!("{vanish} removed, {back} restored, {change} changed"),
+        _ => format!("{removed} removed, {restored} restored, {changed} changed"),
     };
-    let at = newest_at.format("%Y-%m-%d %H:%M:%S UTC");
+
+    let time = newest_at.format("%Y-%m-%d %H:%M:%S UTC");
     let mut lines = vec![
-        format!("compared to   latest backup (revision {newest_revision}, {at})"),
-        format!("keys          {sums}"),
+        format!("compared to   latest backup (revision {newest_revision}, {time})"),
+        format!("keys          {totals}"),
     ];
+
     let mut largest: Vec<_> = kinds.iter().collect();
-    // Events come and go by the thousand, and nobody misses them.
-    largest.sort_by_key(|one| {
-        (one.kind == "events", Reverse((one.vanish + one.come_back, one.change)))
+    // Events are listed last, because they change by the thousands and are rarely important.
+    largest.sort_by_key(|changes| {
+        (changes.kind == "events", Reverse((changes.vanish + changes.come_back, changes.change)))
     });
-    let row = |one: &&KindChanges| {
-        let namespace = escape(one.namespace.as_deref().unwrap_or("-")).into_owned();
-        let [vanish, back, change] = [one.vanish, one.come_back, one.change].map(|n| n.to_string());
-        let kind = if one.kind == PLAIN_KEYS { "(other keys)" } else { &one.kind };
-        [namespace, escape(kind).into_owned(), vanish, back, change]
+
+    let row = |changes: &&KindChanges| {
+        let namespace = escape(changes.namespace.as_deref().unwrap_or("-")).into_owned();
+        let [removed, restored, changed] =
+            [changes.vanish, changes.come_back, changes.change].map(|count| count.to_string());
+        let kind = if changes.kind == PLAIN_KEYS { "(other keys)" } else { &changes.kind };
+        [namespace, escape(kind).into_owned(), removed, restored, changed]
     };
-    let rows: Vec<_> = largest.iter().take(MOST_ROWS).map(row).collect();
-    // Without Kubernetes objects, the table would only repeat the sums.
-    if kinds.iter().any(|one| one.kind != PLAIN_KEYS) {
+    let rows: Vec<_> = largest.iter().take(MAX_ROWS).map(row).collect();
+
+    // Without Kubernetes objects, the table would only repeat the totals.
+    if kinds.iter().any(|changes| changes.kind != PLAIN_KEYS) {
         let columns =
             [("NAMESPACE", 0), ("KIND", 0), ("REMOVED", 0), ("RESTORED", 0), ("CHANGED", 1)];
         lines.extend(output::table(columns, &rows).lines().map(str::to_owned));
     }
-    if kinds.len() > MOST_ROWS {
-        lines.push(format!("… and {} more; use --output json to see all", kinds.len() - MOST_ROWS));
+    if kinds.len() > MAX_ROWS {
+        lines.push(format!("… and {} more; use --output json to see all", kinds.len() - MAX_ROWS));
     }
     lines
 }

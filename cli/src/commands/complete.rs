@@ -1,6 +1,7 @@
-//! `etcdr complete`: the names that a completion script offers for the word under the cursor.
+//! `etcdr complete`: prints the shell completion candidates for the word under the cursor.
 //!
-//! It reads the configuration and the cache, never a store, and says nothing of what goes wrong.
+//! This command reads only the configuration and the name cache, never a storage backend, and
+//! ignores their errors.
 
 use std::collections::BTreeSet;
 
@@ -24,88 +25,106 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn run(self) -> Result<ExitCode> {
-        if let Some(names) = names(&self.words).filter(|names| !names.is_empty()) {
+        if let Some(names) = complete_last_word(&self.words).filter(|names| !names.is_empty()) {
             output::lines(&names)?;
         }
         Ok(ExitCode::Done)
     }
 }
 
-fn names(words: &[String]) -> Option<Vec<String>> {
+/// Returns the candidates that start with the last of `words`, or `None` if that word is not the
+/// value of an argument.
+fn complete_last_word(words: &[String]) -> Option<Vec<String>> {
     // `--flag=value` counts as two words.
     let words =
         words.iter().flat_map(|word| word.splitn(if word.starts_with("--") { 2 } else { 1 }, '='));
     let words: Vec<_> = words.collect();
-    let (begun, before) = words.split_last()?;
+    let (prefix, preceding) = words.split_last()?;
+
     let grammar = grammar(Detail::Short);
-    let arg = next_argument(&grammar, before)?.clone();
-    let all = candidates(&arg, settings(grammar, before).as_ref());
-    // Kinds come out of a snapshot, and a shell puts them into the line as they are.
-    let is_plain = |c: char| c.is_alphanumeric() || "-_.:/+".contains(c);
+    let arg = next_argument(&grammar, preceding)?.clone();
+    let values = candidates(&arg, resolve_global_options(grammar, preceding).as_ref());
+
+    // Kind names come from snapshots, and the shell inserts them into the command line unquoted.
+    let is_shell_safe = |c: char| c.is_alphanumeric() || "-_.:/+".contains(c);
     Some(
-        all.into_iter()
-            .filter(|name| name.starts_with(begun) && name.chars().all(is_plain))
+        values
+            .into_iter()
+            .filter(|name| name.starts_with(prefix) && name.chars().all(is_shell_safe))
             .collect(),
     )
 }
 
-/// The argument that a word after these would be the value of.
+/// Returns the argument whose value would follow `words`.
 fn next_argument<'c>(mut command: &'c Command, words: &[&str]) -> Option<&'c Arg> {
-    let (mut flag, mut position) = (None, 0);
+    let mut pending_flag = None;
+    let mut position = 0;
+
     for word in words {
-        if flag.take().is_some() {
+        if pending_flag.take().is_some() {
             continue;
         }
         if let Some(name) = word.strip_prefix('-') {
-            let is_it = |arg: &&Arg| match name.strip_prefix('-') {
+            let has_name = |arg: &&Arg| match name.strip_prefix('-') {
                 Some(long) => arg.get_long() == Some(long),
                 None => arg.get_short().is_some_and(|short| name.chars().eq([short])),
             };
             let has_value =
                 |arg: &&Arg| arg.get_action().takes_values() && !arg.is_require_equals_set();
-            flag = command.get_arguments().find(is_it).filter(has_value);
-        } else if let Some(inner) = command.find_subcommand(word) {
-            command = inner;
+            pending_flag = command.get_arguments().find(has_name).filter(has_value);
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
         } else {
             position += 1;
         }
     }
-    let repeats = |arg: &&Arg| matches!(arg.get_action(), clap::ArgAction::Append);
-    let last = command.get_positionals().last().filter(repeats);
-    flag.or_else(|| command.get_positionals().nth(position)).or(last)
+
+    let is_repeatable = |arg: &&Arg| matches!(arg.get_action(), clap::ArgAction::Append);
+    let repeatable_last = command.get_positionals().last().filter(is_repeatable);
+    pending_flag.or_else(|| command.get_positionals().nth(position)).or(repeatable_last)
 }
 
-/// The settings that the command would have.
-fn settings(grammar: Command, words: &[&str]) -> Option<Global> {
-    let typed = words
+/// Resolves the settings that the partial command line `words` would have.
+fn resolve_global_options(grammar: Command, words: &[&str]) -> Option<Global> {
+    let global_flags = words
         .windows(2)
         .filter(|pair| matches!(pair, ["--repository" | "--cluster" | "--config", _]));
-    let line = ["etcdr", "version"].iter().chain(typed.flatten());
-    let mut global = Global::from_arg_matches(&grammar.try_get_matches_from(line).ok()?).ok()?;
+    let args = ["etcdr", "version"].iter().chain(global_flags.flatten());
+
+    let mut global = Global::from_arg_matches(&grammar.try_get_matches_from(args).ok()?).ok()?;
     global.settle(Layers::default()).ok()?;
     Some(global)
 }
 
+/// Returns all known values of `arg`, from built-in lists, the configuration and the name cache.
 fn candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String> {
-    let own = global.and_then(name_cache::of_cluster).unwrap_or_default();
-    let value = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
-    match value {
-        "KEY|OBJECT" => ObjectKind::built_in().map(|kind| kind.plural).chain(own.kinds).collect(),
+    let cached = global.and_then(name_cache::of_cluster).unwrap_or_default();
+    let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
+
+    match value_name {
+        "KEY|OBJECT" => {
+            ObjectKind::built_in().map(|kind| kind.plural).chain(cached.kinds).collect()
+        }
         "URL|NAME" => {
-            let configured = global.iter().flat_map(|global| {
+            let mut names: BTreeSet<_> = name_cache::repositories().collect();
+            if let Some(global) = global {
                 let config = &global.settings.config;
-                let further = config.repositories.iter().map(|one| one.name.clone());
-                further
-                    .chain(global.names_repository().then(|| config.repository.called().to_owned()))
-            });
-            name_cache::repositories().chain(configured).collect()
+                names.extend(config.repositories.iter().map(|replica| replica.name.clone()));
+                if global.names_repository() {
+                    names.insert(config.repository.called().to_owned());
+                }
+            }
+            names
         }
         _ if arg.get_id() == "named_cluster" => {
-            let seen = global.into_iter().flat_map(name_cache::of_repository);
-            seen.map(|one| one.cluster).chain(global.map(|it| it.cluster.to_string())).collect()
+            let cached_clusters = global.into_iter().flat_map(name_cache::of_repository);
+            cached_clusters
+                .map(|entry| entry.cluster)
+                .chain(global.map(|global| global.cluster.to_string()))
+                .collect()
         }
-        _ if times::is_name(arg) || value.contains("NAME") && value.contains("FILE") => {
-            ["latest", "now"].map(str::to_owned).into_iter().chain(own.snapshots).collect()
+        _ if times::is_name(arg) || value_name.contains("NAME") && value_name.contains("FILE") => {
+            ["latest", "now"].map(str::to_owned).into_iter().chain(cached.snapshots).collect()
         }
         _ => BTreeSet::new(),
     }

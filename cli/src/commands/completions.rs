@@ -33,18 +33,22 @@ impl Args {
     pub(super) fn run(self) -> Result<ExitCode> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "etcdr", &mut script);
-        let script = with_names(self.shell, &String::from_utf8(script).map_err(Failure::other)?);
+        let script = String::from_utf8(script).map_err(Failure::other)?;
+        let script = add_dynamic_completion(self.shell, &script);
+
         if !self.install {
             output::exact(&script)?;
             return Ok(ExitCode::Done);
         }
-        let path = place(self.shell).ok_or_else(|| no_place(self.shell))?;
+
+        let path = install_path(self.shell).ok_or_else(|| no_install_path_error(self.shell))?;
         outfile::replace(&path, script.as_bytes())?;
         output::lines(&[path.display().to_string()])?;
+
         if self.shell == Shell::Zsh {
-            let folder = path.parent().unwrap_or(Path::new("")).display();
+            let directory = path.parent().unwrap_or(Path::new("")).display();
             output::notice(&NoticeKind::CompletionsZshPath.with(format!(
-                "add `fpath+=({folder})` to ~/.zshrc, before `compinit`, so that zsh finds the \
+                "add `fpath+=({directory})` to ~/.zshrc, before `compinit`, so that zsh finds the \
                  script"
             )));
         }
@@ -52,17 +56,20 @@ impl Args {
     }
 }
 
-/// Lets a script ask `etcdr complete` for the names of snapshots, repositories, clusters and kinds.
-fn with_names(shell: Shell, script: &str) -> String {
+/// Extends a generated script so that it calls `etcdr complete` for the names of snapshots,
+/// repositories, clusters and kinds.
+fn add_dynamic_completion(shell: Shell, script: &str) -> String {
     match shell {
-        Shell::Bash => script.replace("complete -F _etcdr ", "complete -F _etcdr_names ") + BASH,
-        Shell::Zsh => script.replacen("_etcdr() {\n", ZSH, 1),
-        Shell::Fish => script.to_owned() + FISH,
+        Shell::Bash => {
+            script.replace("complete -F _etcdr ", "complete -F _etcdr_names ") + BASH_HOOK
+        }
+        Shell::Zsh => script.replacen("_etcdr() {\n", ZSH_HOOK, 1),
+        Shell::Fish => script.to_owned() + FISH_HOOK,
         _ => script.to_owned(),
     }
 }
 
-const BASH: &str = r#"
+const BASH_HOOK: &str = r#"
 _etcdr_names() {
     local line=${COMP_LINE:0:COMP_POINT} words name typed names=()
     _etcdr "$@"
@@ -77,11 +84,11 @@ _etcdr_names() {
 }
 "#;
 
-const ZSH: &str = r#"_etcdr() {
+const ZSH_HOOK: &str = r#"_etcdr() {
     compadd -- ${(f)"$(command "${words[1]}" complete -- "${(@)words[2,CURRENT]}" 2>/dev/null)"}
 "#;
 
-const FISH: &str = r#"
+const FISH_HOOK: &str = r#"
 function __etcdr_names
     set -l words (commandline -opc)
     set -l typed (commandline -ct)
@@ -91,21 +98,22 @@ complete -c etcdr -a '(__etcdr_names)'
 complete -c etcdr -l repository -l cluster -l to -r -a '(__etcdr_names)'
 "#;
 
-/// Where a shell looks for the scripts of one user.
-fn place(shell: Shell) -> Option<PathBuf> {
-    let data = || context::user_root("XDG_DATA_HOME", ".local/share");
+/// Returns the path of the current user's completion script for `shell`, or `None` if it cannot be
+/// determined.
+fn install_path(shell: Shell) -> Option<PathBuf> {
+    let data_home = || context::user_root("XDG_DATA_HOME", ".local/share");
     match shell {
-        Shell::Bash => Some(data()?.join("bash-completion/completions/etcdr")),
-        Shell::Zsh => Some(data()?.join("zsh/site-functions/_etcdr")),
+        Shell::Bash => Some(data_home()?.join("bash-completion/completions/etcdr")),
+        Shell::Zsh => Some(data_home()?.join("zsh/site-functions/_etcdr")),
         Shell::Fish => {
-            let config = context::user_root("XDG_CONFIG_HOME", ".config")?;
-            Some(config.join("fish/completions/etcdr.fish"))
+            let config_home = context::user_root("XDG_CONFIG_HOME", ".config")?;
+            Some(config_home.join("fish/completions/etcdr.fish"))
         }
         _ => None,
     }
 }
 
-fn no_place(shell: Shell) -> CliError {
+fn no_install_path_error(shell: Shell) -> CliError {
     CliError::usage(
         format!("cannot find a per-user completion directory for {shell}"),
         message![

@@ -1,4 +1,4 @@
-//! `etcdr config`: checks the configuration file, and prints it, an example or its schema.
+//! `etcdr config`: checks or prints the configuration, an example configuration or its schema.
 
 mod example;
 
@@ -14,7 +14,7 @@ use crate::layers::Layers;
 use crate::options::Global;
 use crate::{output, prose};
 
-/// What can be done with the configuration.
+/// The subcommands of `etcdr config`.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::commands) enum Command {
     /// Validate the configuration, and test etcd, storage, keys, clocks and restore
@@ -34,8 +34,8 @@ pub(in crate::commands) enum Command {
 impl Command {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         match self {
-            Self::Check { offline } => return check(global, offline).await,
-            Self::Example => output::exact(&example::text()?)?,
+            Self::Check { offline } => return check_config(global, offline).await,
+            Self::Example => output::exact(&example::render_example()?)?,
             Self::Schema => {
                 let schema = schemars::schema_for!(Config);
                 output::exact(&format!("{}\n", serde_json::to_string_pretty(&schema)?))?;
@@ -44,7 +44,7 @@ impl Command {
                 let path = global.config_path().ok_or_else(config::missing)?;
                 let config = config::of_agent(&path);
                 let config = config.map_err(|problems| config::invalid(&path, &problems))?;
-                say_what_commands_use(global);
+                report_overrides(global);
                 output::exact(&serde_saphyr::to_string(&config).map_err(Failure::other)?)?;
             }
         }
@@ -52,12 +52,12 @@ impl Command {
     }
 }
 
-/// What is shown is what an agent uses. Flags and variables that stand over it for commands are
-/// named, so that nobody is surprised by either.
-fn say_what_commands_use(global: &Global) {
-    let mut over = Layers::default();
-    global.layer(&mut over);
-    for Typed { flag, key, value } in over.values {
+/// Prints a notice for each setting that a flag or environment variable overrides. `etcdr config`
+/// reports on the agent's configuration, which ignores the overrides that other commands apply.
+fn report_overrides(global: &Global) {
+    let mut overrides = Layers::default();
+    global.layer(&mut overrides);
+    for Typed { flag, key, value } in overrides.values {
         output::notice(&NoticeKind::ConfigOverridden.with(format!(
             "{flag} or its environment variable sets `{key}` to {value} when you run a command, \
              but the agent uses the value in the file"
@@ -65,11 +65,12 @@ fn say_what_commands_use(global: &Global) {
     }
 }
 
-/// Exit codes: 64 when the file is wrong; 1 when something does not work; 3 when something needs a
-/// look.
-async fn check(global: &Global, offline: bool) -> Result<ExitCode> {
+/// Runs `etcdr config check`. The exit code is 64 if the file is invalid, 1 if a check fails, and 3
+/// if a check reports a warning.
+async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     let path = global.config_path().ok_or_else(config::missing)?;
-    say_what_commands_use(global);
+    report_overrides(global);
+
     let mut report = ConfigCheckReport {
         path: path.display().to_string(),
         problems: Vec::new(),
@@ -84,19 +85,25 @@ async fn check(global: &Global, offline: bool) -> Result<ExitCode> {
         }
         Ok(_) => {}
     }
-    let any = |result| report.checks.iter().any(|check| check.result == result);
-    let code = match (report.problems.is_empty(), any(Checked::Failed), any(Checked::Warning)) {
-        (false, ..) => ExitCode::Config,
-        (true, true, _) => ExitCode::Failed,
-        (true, false, true) => ExitCode::Warnings,
-        (true, false, false) => ExitCode::Done,
+
+    let has_result = |result| report.checks.iter().any(|check| check.result == result);
+    let code = if !report.problems.is_empty() {
+        ExitCode::Config
+    } else if has_result(Checked::Failed) {
+        ExitCode::Failed
+    } else if has_result(Checked::Warning) {
+        ExitCode::Warnings
+    } else {
+        ExitCode::Done
     };
     report.ok = matches!(code, ExitCode::Done | ExitCode::Warnings);
-    output::print(global.output, report, render)?;
+
+    output::print(global.output, report, render_text)?;
     Ok(code)
 }
 
-fn render(report: &ConfigCheckReport) -> String {
+/// Renders the problems in the file, or else a table of the checks followed by their advice.
+fn render_text(report: &ConfigCheckReport) -> String {
     if !report.problems.is_empty() {
         let problems = report.problems.iter().map(|problem| format!("  {problem}"));
         let problems = problems.collect::<Vec<_>>().join("\n");
@@ -105,6 +112,7 @@ fn render(report: &ConfigCheckReport) -> String {
     if report.checks.is_empty() {
         return format!("{} is valid", report.path);
     }
+
     let rows = report.checks.iter().map(|check| {
         let result = match check.result {
             Checked::Passed => "ok",
@@ -114,11 +122,14 @@ fn render(report: &ConfigCheckReport) -> String {
         };
         [check.name.clone(), result.to_owned(), check.detail.clone()]
     });
-    let table =
+    let mut text =
         output::table([("CHECK", 0), ("RESULT", 0), ("DETAILS", 0)], &rows.collect::<Vec<_>>());
-    let next = report
-        .checks
-        .iter()
-        .filter_map(|check| Some(format!("{}: {}", check.name, check.next.as_ref()?)));
-    next.fold(table, |text, line| format!("{text}\n{}", prose::hanging(&line, 2)))
+
+    for check in &report.checks {
+        if let Some(advice) = &check.next {
+            let line = format!("{}: {advice}", check.name);
+            text = format!("{text}\n{}", prose::hanging(&line, 2));
+        }
+    }
+    text
 }

@@ -1,4 +1,4 @@
-//! `etcdr copy`: snapshots of one repository, copied into another.
+//! `etcdr copy`: copies snapshots from one repository to another.
 
 use std::path::PathBuf;
 
@@ -48,7 +48,7 @@ pub(super) struct Args {
     all: bool,
 
     /// Copy the snapshots saved since this time, such as 2026-11-22T07:00:00Z or 7d
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
 
     /// Destination repository, by URL or configured name. It must already exist
@@ -69,96 +69,125 @@ pub(super) struct Args {
     clusters: ClusterFlags,
 }
 
-/// From when on.
+/// The value of `--since`: an absolute time, or a duration before now.
 #[derive(Debug, Clone, Copy)]
 enum Since {
     Time(DateTime<Utc>),
     Last(Span),
 }
 
-fn since(text: &str) -> Result<Since, String> {
+fn parse_since(text: &str) -> Result<Since, String> {
     text.parse().map(Since::Last).or_else(|_| times::time(text).map(Since::Time))
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the flags that override settings in the configuration file.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let from = match Files::open(global).await? {
-            Some(files) => Source::Files(files),
-            None => Source::Snapshots(global.open().await?),
+            Some(files) => CopySource::Files(files),
+            None => CopySource::Snapshots(global.open().await?),
         };
         let to = global.settings.at(&self.to)?.open().await?;
         let to = to.with_signer(global.settings.signing_key()?);
+
         if self.clusters.all_clusters {
-            return self.all_clusters(global, &from, &to).await;
+            return self.copy_all_clusters(global, &from, &to).await;
         }
-        refuse_itself(global, &from, &to).await?;
-        let done = self.one(global, &from, &to).await?;
-        let code = conclude(&done);
-        output::print(global.output, done.report, human)?;
-        // What was copied is shown, and the command fails.
-        done.failure.map_or(Ok(code), Err)
+
+        reject_self_copy(global, &from, &to).await?;
+        let result = self.copy_cluster(global, &from, &to).await?;
+        let code = report_warnings(&result);
+        output::print(global.output, result.report, render_text)?;
+        // After a failure, the report of what was copied is still printed before the command fails.
+        result.failure.map_or(Ok(code), Err)
     }
 
-    /// One cluster after the other. What is there already is not sent again, so a shard that is
-    /// started again needs no report.
-    async fn all_clusters(
+    /// Copies each selected cluster in turn. Snapshots that the destination already has are
+    /// skipped, so a restarted shard does not need a report to avoid repeating work.
+    async fn copy_all_clusters(
         &self,
         global: &Global,
-        from: &Source<'_>,
+        from: &CopySource<'_>,
         to: &Repository,
     ) -> Result<ExitCode> {
-        let files = if let Source::Files(files) = from { Some(files) } else { None };
+        let files = if let CopySource::Files(files) = from { Some(files) } else { None };
         let clusters = self.clusters.list(global, files).await?;
         if let Some(first) = clusters.first() {
-            refuse_itself(&global.of_cluster(first), from, to).await?;
+            reject_self_copy(&global.of_cluster(first), from, to).await?;
         }
-        let (mut copies, mut outcomes) = (Vec::new(), Outcomes::default());
+
+        let mut copies = Vec::new();
+        let mut outcomes = Outcomes::default();
         for cluster in clusters {
-            let done = self.one(&global.of_cluster(&cluster), from, to).await;
-            let failure = done.map_or_else(Some, |done| {
-                outcomes.codes.push(conclude(&done));
-                copies.push(done.report);
-                done.failure
-            });
-            failure.map_or(Ok(()), |error| outcomes.fail(cluster, error))?;
+            let failure = match self.copy_cluster(&global.of_cluster(&cluster), from, to).await {
+                Ok(result) => {
+                    outcomes.codes.push(report_warnings(&result));
+                    copies.push(result.report);
+                    result.failure
+                }
+                Err(error) => Some(error),
+            };
+            if let Some(error) = failure {
+                outcomes.fail(cluster, error)?;
+            }
         }
+
         let code = outcomes.code();
         output::print(global.output, CopySet { copies, failures: outcomes.failures }, |set| {
-            let each = set.copies.iter().map(|one| format!("{}:\n{}", one.cluster, human(one)));
-            each.collect::<Vec<_>>().join("\n\n")
+            let sections = set
+                .copies
+                .iter()
+                .map(|report| format!("{}:\n{}", report.cluster, render_text(report)));
+            sections.collect::<Vec<_>>().join("\n\n")
         })?;
         Ok(code)
     }
 
-    async fn one(&self, global: &Global, from: &Source<'_>, to: &Repository) -> Result<Done> {
+    /// Copies the cluster that `global` selects.
+    async fn copy_cluster(
+        &self,
+        global: &Global,
+        from: &CopySource<'_>,
+        to: &Repository,
+    ) -> Result<ClusterCopyResult> {
         match from {
-            Source::Snapshots(from) => self.snapshots(global, from, to).await,
-            Source::Files(from) => self.files(global, from, to).await,
+            CopySource::Snapshots(from) => self.copy_snapshots(global, from, to).await,
+            CopySource::Files(from) => self.copy_external_files(global, from, to).await,
         }
     }
 
-    async fn snapshots(&self, global: &Global, from: &Repository, to: &Repository) -> Result<Done> {
-        let (mut ids, mut warned) = (Vec::new(), false);
+    /// Copies snapshots from a native repository. Unless specific snapshots were named, also copies
+    /// the change archive.
+    async fn copy_snapshots(
+        &self,
+        global: &Global,
+        from: &Repository,
+        to: &Repository,
+    ) -> Result<ClusterCopyResult> {
+        let mut ids = Vec::new();
+        let mut has_lookup_warnings = false;
         for name in &self.names {
             let (id, code) = resolve::snapshot_in(global, from, name).await?;
-            warned |= code == ExitCode::Warnings;
+            has_lookup_warnings |= code == ExitCode::Warnings;
             ids.push(id);
         }
+
         let cluster = &global.cluster;
-        let request = CopyRequest { from, to, cluster, wanted: self.wanted(ids)? };
+        let request = CopyRequest { from, to, cluster, wanted: self.select_snapshots(ids)? };
         let changes = self.names.is_empty().then_some(CopyChanges { from, to, cluster });
+
         if self.dry_run {
             let mut report = request.plan(context::now()).await?;
             if let Some(changes) = changes {
                 report.changes = Some(changes.plan().await?);
             }
-            return Ok(Done { report, warned, failure: None });
+            return Ok(ClusterCopyResult { report, has_lookup_warnings, failure: None });
         }
+
         let progress = progress::for_stderr(global.quiet);
         let attendants = Attendants {
             clock: &context::now,
@@ -168,134 +197,175 @@ impl Args {
         };
         let survey = Survey::take(from, to, cluster, None).await?;
         let Copied { mut report, mut failure } = request.run(&survey, &attendants).await;
+
         if let Some(changes) = changes.filter(|_| failure.is_none()) {
             match changes.all(&|| true).await {
                 Ok((changes, _)) => report.changes = Some(changes),
                 Err(error) => failure = Some(error),
             }
         }
-        Ok(Done { report, warned, failure: failure.map(Into::into) })
+        Ok(ClusterCopyResult { report, has_lookup_warnings, failure: failure.map(Into::into) })
     }
 
-    async fn files(&self, global: &Global, from: &Files<'_>, to: &Repository) -> Result<Done> {
-        let (files, target) = (&from.of(&global.cluster).await?, &global.settings.at(&self.to)?);
+    /// Imports external snapshots into the destination repository.
+    async fn copy_external_files(
+        &self,
+        global: &Global,
+        from: &Files<'_>,
+        to: &Repository,
+    ) -> Result<ClusterCopyResult> {
+        let files = &from.of(&global.cluster).await?;
+        let target = &global.settings.at(&self.to)?;
+
         let mut ids = Vec::new();
         for name in &self.names {
             let file = files.find(name)?;
             output::notices(&files.choice_notices(name, file), global.quiet);
             ids.push(file.facts.id);
         }
+
         let request = CopyFiles {
             fetcher: from.fetcher(),
             files,
-            wanted: self.wanted(ids)?,
+            wanted: self.select_snapshots(ids)?,
             to,
             target,
             cluster: &global.cluster,
             seed: u32::from_le_bytes(context::random()?),
             tool_version: context::VERSION,
         };
+
         if self.dry_run {
-            return Ok(Done { report: request.plan().await?, warned: false, failure: None });
+            return Ok(ClusterCopyResult {
+                report: request.plan().await?,
+                has_lookup_warnings: false,
+                failure: None,
+            });
         }
-        let chosen = trust::recipients(target, to, context::now()).await?;
-        let (mut report, failure) = request.run(chosen.recipients.as_ref(), &context::now).await?;
-        report.add_notices(chosen.notices_at(NoticeLevel::Warning));
+
+        let trusted = trust::recipients(target, to, context::now()).await?;
+        let (mut report, failure) = request.run(trusted.recipients.as_ref(), &context::now).await?;
+        report.add_notices(trusted.notices_at(NoticeLevel::Warning));
         report.add_notices(
             key_pairs::signing(target)
                 .map(|fault| NoticeKind::KeysSigningMismatch.with(fault.text)),
         );
-        Ok(Done { report, warned: false, failure: failure.map(Into::into) })
+        Ok(ClusterCopyResult {
+            report,
+            has_lookup_warnings: false,
+            failure: failure.map(Into::into),
+        })
     }
 
-    /// `named` are the ids of the names that were typed.
-    fn wanted(&self, named: Vec<SnapshotId>) -> Result<Wanted, CliError> {
+    /// Returns the selection of snapshots to copy. `named_ids` are the IDs that the `NAME`
+    /// arguments resolved to.
+    fn select_snapshots(&self, named_ids: Vec<SnapshotId>) -> Result<Wanted, CliError> {
         let time = match self.since {
             None if self.all => return Ok(Wanted::All),
-            None => return Ok(Wanted::Named(named)),
+            None => return Ok(Wanted::Named(named_ids)),
             Some(Since::Time(time)) => Some(time),
             Some(Since::Last(Span(span))) => TimeDelta::from_std(span)
                 .ok()
                 .and_then(|span| context::now().checked_sub_signed(span)),
         };
-        let long = || {
+        let too_long_error = || {
             CliError::usage("the --since duration is too long", "Pass --all to copy all snapshots.")
         };
-        time.map(Wanted::Since).ok_or_else(long)
+        time.map(Wanted::Since).ok_or_else(too_long_error)
     }
 }
 
-/// What is copied from.
-enum Source<'a> {
+/// The repository that snapshots are copied from.
+enum CopySource<'a> {
+    /// A native etcdr repository.
     Snapshots(Repository),
+    /// A repository of external snapshots.
     Files(Files<'a>),
 }
 
-/// What became of one cluster.
-struct Done {
+/// The result of copying one cluster.
+struct ClusterCopyResult {
     report: CopyReport,
-    /// Whether there was a warning on the way to a snapshot that was named.
-    warned: bool,
-    /// What ended the copy early.
+    /// Whether resolving a snapshot name produced a warning.
+    has_lookup_warnings: bool,
+    /// The error that ended the copy early, if any.
     failure: Option<Failure>,
 }
 
-/// A repository cannot be copied into itself, however it is reached.
-async fn refuse_itself(global: &Global, from: &Source<'_>, to: &Repository) -> Result<()> {
-    let Source::Snapshots(from) = from else { return Ok(()) };
+/// Returns an error if the source and destination are the same repository, even under different
+/// URLs.
+async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repository) -> Result<()> {
+    let CopySource::Snapshots(from) = from else { return Ok(()) };
     let instance = context::random_hex::<8>()?;
-    let by = context::by(&instance);
-    let one = match alias::compare(to, from, &global.cluster, by, context::now()).await {
-        Relation::Distinct | Relation::Replica => false,
-        Relation::Same => true,
-        // What keeps it from being found out, keeps the copy from being made.
-        Relation::Unknown(_) => from.location() == to.location(),
-    };
+    let prober = context::by(&instance);
+
+    let is_same_repository =
+        match alias::compare(to, from, &global.cluster, prober, context::now()).await {
+            Relation::Distinct | Relation::Replica => false,
+            Relation::Same => true,
+            // Any error that prevents the comparison will also make the copy fail.
+            Relation::Unknown(_) => from.location() == to.location(),
+        };
     let location = to.location().to_string();
-    if one { Err(copy::Error::CopyIntoItself { location }.into()) } else { Ok(()) }
+    if is_same_repository { Err(copy::Error::CopyIntoItself { location }.into()) } else { Ok(()) }
 }
 
-/// Says the warnings, and gives the exit code.
-fn conclude(Done { report, warned, .. }: &Done) -> ExitCode {
+/// Prints the warnings and notes of a copy, and returns its exit code.
+fn report_warnings(result: &ClusterCopyResult) -> ExitCode {
+    let ClusterCopyResult { report, has_lookup_warnings, .. } = result;
     output::notices(&report.notices(), false);
-    exit_code::with_warnings(exit_code::of_copy(report), *warned)
+    exit_code::with_warnings(exit_code::of_copy(report), *has_lookup_warnings)
 }
 
-fn human(report: &CopyReport) -> String {
-    let ids = ShortIds::of(report.snapshots.iter().map(|row| &row.id));
+/// Renders a table of the snapshots, followed by the totals.
+fn render_text(report: &CopyReport) -> String {
+    let ids = ShortIds::of(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows: Vec<_> = report
         .snapshots
         .iter()
-        .map(|row| {
-            let why = row.reason.clone().unwrap_or_default();
-            [ids.shown(&row.id), output::bytes(row.stored_size), describe(row, report.dry_run), why]
+        .map(|snapshot| {
+            let reason = snapshot.reason.clone().unwrap_or_default();
+            [
+                ids.shown(&snapshot.id),
+                output::bytes(snapshot.stored_size),
+                status_text(snapshot, report.dry_run),
+                reason,
+            ]
         })
         .collect();
+
     let totals = &report.totals;
-    let would = if report.dry_run { "would be " } else { "" };
+    let verb_prefix = if report.dry_run { "would be " } else { "" };
     let mut text = String::new();
     if !rows.is_empty() {
         let columns = [("ID", 0), ("STORED", 1), ("STATUS", 0), ("REASON", 0)];
         text = output::table(columns, &rows) + "\n\n";
     }
     let size = output::bytes(totals.copied_bytes);
-    text += &format!("{} {would}copied ({size}), {} already present", totals.copied, totals.there);
+    text += &format!(
+        "{} {verb_prefix}copied ({size}), {} already present",
+        totals.copied, totals.there
+    );
+
     if let Some(changes) = &report.changes {
         if changes.segments > 0 {
-            text +=
-                &format!("\n{} of archived changes {would}copied", output::bytes(changes.bytes));
+            text += &format!(
+                "\n{} of archived changes {verb_prefix}copied",
+                output::bytes(changes.bytes)
+            );
         }
         for key in &changes.damaged {
             text += &format!("\nNOT COPIED: {key} is damaged in the source repository");
         }
-        for history in &changes.apart {
+        for timeline in &changes.apart {
             text += &format!(
-                "\nNOT COPIED: the destination has different changes for timeline {history}; copy \
+                "\nNOT COPIED: the destination has different changes for timeline {timeline}; copy \
                  to another directory or prefix"
             );
         }
     }
-    for (count, what) in [
+
+    for (count, description) in [
         (
             totals.deleted_there,
             "skipped (deliberately deleted from the destination): pass the ID to copy a snapshot \
@@ -305,15 +375,15 @@ fn human(report: &CopyReport) -> String {
         (totals.missing, "still missing: run the command again"),
     ] {
         if count > 0 {
-            text += &format!("\n{count} {what}");
+            text += &format!("\n{count} {description}");
         }
     }
     text
 }
 
-/// What became of one, for people.
-fn describe(row: &CopiedSnapshot, dry_run: bool) -> String {
-    let text = match row.outcome {
+/// Returns the text of the STATUS column for one snapshot.
+fn status_text(snapshot: &CopiedSnapshot, dry_run: bool) -> String {
+    let text = match snapshot.outcome {
         CopyOutcome::Missing if dry_run => "would be copied",
         CopyOutcome::Missing => "missing",
         CopyOutcome::Copied => "copied",

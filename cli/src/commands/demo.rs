@@ -1,5 +1,5 @@
-//! `etcdr demo`: saves, loses and restores a cluster on this machine, and shows the time of each
-//! step.
+//! `etcdr demo`: backs up, destroys and restores a temporary cluster on this host, and prints the
+//! duration of each step.
 
 mod objects;
 mod stage_log;
@@ -17,7 +17,7 @@ use crate::context;
 use crate::failure::{Context as _, Result};
 use crate::options::Global;
 use crate::output;
-use steps::Setup;
+use steps::DemoSetup;
 
 /// Back up, destroy and restore a temporary etcd cluster
 ///
@@ -43,37 +43,43 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let path = std::env::var_os("PATH");
         let binary = EtcdBinary::locate(self.etcd_bin_dir.as_deref(), path.as_deref()).await?;
-        let folder = tempfile::Builder::new().prefix("etcdr-demo-").tempdir()?;
-        FOLDER.get_or_init(|| folder.path().to_owned());
-        let setup = Setup { keys: self.keys, binary, root: folder.path().to_owned() };
+
+        let dir = tempfile::Builder::new().prefix("etcdr-demo-").tempdir()?;
+        DEMO_DIR.get_or_init(|| dir.path().to_owned());
+
+        let setup = DemoSetup { keys: self.keys, binary, root: dir.path().to_owned() };
         let report = steps::run(&setup, global.quiet).await?;
-        folder.close().context("cannot remove the demo's temporary directory")?;
+        dir.close().context("cannot remove the demo's temporary directory")?;
+
         let identical = report.identical;
-        let here = context::absolute(Path::new("."))?;
-        output::print(global.output, report, |report| closing(report, &here))?;
+        let current_dir = context::absolute(Path::new("."))?;
+        output::print(global.output, report, |report| render_conclusion(report, &current_dir))?;
         Ok(if identical { ExitCode::Done } else { ExitCode::Failed })
     }
 }
 
-static FOLDER: OnceLock<PathBuf> = OnceLock::new();
+/// The demo's temporary directory, once it has been created.
+static DEMO_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// Removes the demo's folder once all threads have ended: a write that a signal cut off may have
-/// made it anew.
+/// Removes the demo's temporary directory. Call this after all threads have exited, because a write
+/// that was still in progress after a signal may have recreated the directory.
 pub(crate) fn clean_up() {
-    if let Some(folder) = FOLDER.get() {
-        let _ = std::fs::remove_dir_all(folder);
+    if let Some(dir) = DEMO_DIR.get() {
+        let _ = std::fs::remove_dir_all(dir);
     }
 }
 
-/// What a person reads last. The commands are complete: they can be pasted in any directory.
-fn closing(report: &DemoReport, here: &Path) -> String {
+/// Renders the verdict and the suggested next steps. The commands use absolute paths, so they work
+/// in any directory.
+fn render_conclusion(report: &DemoReport, current_dir: &Path) -> String {
     let verdict = if report.identical {
         "The restored three-member cluster has exactly the same data as the original."
     } else {
         "THE RESTORED CLUSTER DIFFERS FROM THE ORIGINAL. Please report this bug."
     };
-    let at = |name: &str| quote(&here.join(name).display().to_string());
-    let repository = quote(&format!("file://{}", here.join("etcdr-repository").display()));
+    let quoted_path = |name: &str| quote(&current_dir.join(name).display().to_string());
+    let repository = quote(&format!("file://{}", current_dir.join("etcdr-repository").display()));
+
     format!(
         "\n{verdict}\n\nTo back up your own cluster:\n  \
          etcdr keygen --dir {keys}\n  \
@@ -90,9 +96,9 @@ fn closing(report: &DemoReport, here: &Path) -> String {
          CA_FILE    etcd's CA certificate; for http://, omit --cacert, --cert and --key\n  \
          CERT_FILE  your client certificate\n  \
          KEY_FILE   the private key of the client certificate",
-        keys = at("etcdr-keys"),
-        identity = at("etcdr-keys/identity.txt"),
-        recipient = at("etcdr-keys/recipient.txt"),
-        new = at("etcd-new"),
+        keys = quoted_path("etcdr-keys"),
+        identity = quoted_path("etcdr-keys/identity.txt"),
+        recipient = quoted_path("etcdr-keys/recipient.txt"),
+        new = quoted_path("etcd-new"),
     )
 }

@@ -1,4 +1,4 @@
-//! `etcdr drill`: from the flags to a drill, and its exit code.
+//! `etcdr drill`: tests a backup by restoring it into a temporary etcd.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub(super) struct Args {
     scenario: Vec<ScenarioArg>,
 
     /// Number of members to restore: 1 or 3 [config: drills.members] [default: 1]
-    #[arg(long, value_name = "N", value_parser = members)]
+    #[arg(long, value_name = "N", value_parser = parse_member_count)]
     members: Option<u32>,
 
     /// Check that Kubernetes objects can be decoded
@@ -84,8 +84,8 @@ pub(super) struct Args {
 
     /// Inject a defect to test the drill itself. The defect is injected in the sandbox, and the
     /// matching check must detect it. `all` tries each defect in turn
-    #[arg(long = "break", value_name = "DEFECT|all", value_parser = defects)]
-    defects: Option<Planted>,
+    #[arg(long = "break", value_name = "DEFECT|all", value_parser = parse_defects)]
+    defects: Option<DefectSelection>,
 
     #[command(flatten)]
     clusters: ClusterFlags,
@@ -110,14 +110,14 @@ pub(super) struct Args {
     clean: bool,
 }
 
-/// What can be asked without a drill.
+/// The subcommands of `etcdr drill`, which do not run a drill.
 #[derive(Debug, clap::Subcommand)]
 enum Request {
     /// List past drills and their results
     History,
 }
 
-/// Each is that of the configuration where it is not typed.
+/// The flags that configure the sandbox. An omitted flag falls back to its setting in `drills`.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Sandbox")]
 struct SandboxFlags {
@@ -142,11 +142,11 @@ struct SandboxFlags {
     target_version: Option<TargetVersion>,
 
     /// Maximum database size, such as 8GiB [config: drills.max_size]
-    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_size: Option<u64>,
 
     /// Maximum total memory for all members, such as 4GiB [config: drills.max_memory]
-    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_memory: Option<u64>,
 
     /// Timeout for each scenario [config: drills.max_time] [default: 1h]
@@ -176,7 +176,7 @@ struct ProbeFlags {
     exec: Vec<std::ffi::OsString>,
 }
 
-/// What is rehearsed.
+/// The disaster scenario that a drill rehearses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ScenarioArg {
     /// Cluster lost: restore the snapshot
@@ -218,7 +218,7 @@ impl From<ScenarioArg> for DrillScenario {
     }
 }
 
-fn members(text: &str) -> Result<u32, String> {
+fn parse_member_count(text: &str) -> Result<u32, String> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
@@ -226,36 +226,37 @@ fn members(text: &str) -> Result<u32, String> {
     }
 }
 
-/// The defects that were asked for.
+/// The defects that `--break` selects for injection.
 #[derive(Debug, Clone)]
-struct Planted(Vec<DefectFacts>);
+struct DefectSelection(Vec<DefectFacts>);
 
-fn defects(text: &str) -> Result<Planted, String> {
+/// Parses the name of one defect, or `all`.
+fn parse_defects(text: &str) -> Result<DefectSelection, String> {
     let all = defects::ALL.into_iter();
     if text == "all" {
-        return Ok(Planted(all.collect()));
+        return Ok(DefectSelection(all.collect()));
     }
     let defect: Defect = text.parse()?;
-    Ok(Planted(all.filter(|facts| facts.defect == defect).collect()))
+    Ok(DefectSelection(all.filter(|facts| facts.defect == defect).collect()))
 }
 
-fn bytes(text: &str) -> Result<u64, UnitError> {
+fn parse_size(text: &str) -> Result<u64, UnitError> {
     text.parse().map(|Size(bytes)| bytes)
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.etcd.layer(over);
-        self.report.layer(over);
+    /// Adds the flags that override settings in the configuration file.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.etcd.layer(overrides);
+        self.report.layer(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         if let Some(Request::History) = self.request {
-            return reports::list(global).await;
+            return reports::print_history(global).await;
         }
         if self.clean {
-            return self.clean(global).await;
+            return self.remove_sandboxes(global).await;
         }
         if self.report.last {
             return self.report.show_last(global).await;
@@ -263,33 +264,37 @@ impl Args {
         if self.clusters.all_clusters {
             return all::run(&self, global, &stop).await;
         }
-        let mut request = self.request(global);
-        let caller = self.caller(global, &stop)?;
-        if let Some(Planted(defects)) = &self.defects {
-            return plant(global, &request, &caller, defects).await;
+
+        let mut request = self.build_request(global);
+        let caller = self.build_caller(global, &stop)?;
+        if let Some(DefectSelection(defects)) = &self.defects {
+            return inject_defects(global, &request, &caller, defects).await;
         }
 
-        // The scenario of a lost store chooses its own repository.
+        // The store-loss scenario chooses its own repository.
         let uses_name = !self.random && !request.scenarios.contains(&DrillScenario::StoreLoss);
         let lookup = if uses_name { Lookup::new } else { Lookup::in_one_repository };
         let selected = lookup(global, self.moment).select(&self.name).await?;
-        let warned = selected.code() == ExitCode::Warnings;
+        let has_warnings = selected.code() == ExitCode::Warnings;
         let global = &selected.global;
         if uses_name {
             request.snapshot = Choice::Named(selected.value);
         }
 
         let mut drilled = drill::run(&global.settings, &request, &caller).await?;
-        if warned && drilled.code == ExitCode::Done {
+        if has_warnings && drilled.code == ExitCode::Done {
             drilled.code = ExitCode::Warnings;
         }
-        // Not of an interrupted one: somebody wanted it to end.
-        drilled.report = self.report.conclude(global, drilled.report).await;
-        self.report.write(global, &drilled.report).await?;
-        finish(global, drilled)
+
+        // An interrupted drill returns above without a report, because the user asked it to stop.
+        drilled.report = self.report.store_and_notify(global, drilled.report).await;
+        self.report.write_files(global, &drilled.report).await?;
+        print_result(global, drilled)
     }
 
-    fn caller(&self, global: &Global, stop: &StopFlag) -> Result<Caller> {
+    /// Builds the drill's interface to this process, including the clock, progress display and stop
+    /// flag.
+    fn build_caller(&self, global: &Global, stop: &StopFlag) -> Result<Caller> {
         Ok(Caller {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
@@ -301,9 +306,10 @@ impl Args {
         })
     }
 
-    async fn clean(&self, global: &Global) -> Result<ExitCode> {
-        for removed in drill::clean(&self.sandbox.place(&global.settings.config.drills), true).await
-        {
+    /// Removes leftover sandboxes, including those that `--keep` preserved.
+    async fn remove_sandboxes(&self, global: &Global) -> Result<ExitCode> {
+        let parent_dir = self.sandbox.parent_dir(&global.settings.config.drills);
+        for removed in drill::clean(&parent_dir, true).await {
             if !global.quiet {
                 output::say(format!("removed {}", removed.display()));
             }
@@ -311,17 +317,20 @@ impl Args {
         Ok(ExitCode::Done)
     }
 
-    fn request(&self, global: &Global) -> DrillRequest {
-        let (flags, drills) = (&self.sandbox, &global.settings.config.drills);
-        let typed = self.scenario.iter().copied().map(DrillScenario::from);
-        let dirs = drills.etcd_bin_dirs.iter().map(PathBuf::from);
+    /// Builds the drill request from the flags, and uses the `drills` settings for omitted flags.
+    fn build_request(&self, global: &Global) -> DrillRequest {
+        let flags = &self.sandbox;
+        let drills = &global.settings.config.drills;
+        let scenarios = self.scenario.iter().copied().map(DrillScenario::from);
+        let configured_dirs = drills.etcd_bin_dirs.iter().map(PathBuf::from);
+
         DrillRequest {
             cluster: global.cluster.clone(),
             snapshot: if self.random { Choice::Random } else { Choice::Named(self.name.clone()) },
             moments: !self.moment.snapshot_only,
-            scenarios: one_or(typed.collect(), || drills.scenarios.clone()),
+            scenarios: flags_or_config(scenarios.collect(), || drills.scenarios.clone()),
             members: self.members.unwrap_or(drills.members),
-            sandbox: flags.place(drills),
+            sandbox: flags.parent_dir(drills),
             keep: flags.keep,
             limits: Limits {
                 db_size: flags.max_size.or(drills.max_size.map(|size| size.0)),
@@ -329,12 +338,12 @@ impl Args {
                 time: flags.max_time.unwrap_or(drills.max_time.0),
             },
             etcd: EtcdChoice {
-                dirs: one_or(flags.etcd_bin_dir.clone(), || dirs.collect()),
+                dirs: flags_or_config(flags.etcd_bin_dir.clone(), || configured_dirs.collect()),
                 path: std::env::var_os("PATH"),
                 minor: flags.target_version.or(drills.target_version),
             },
             nice: flags.nice.unwrap_or(drills.nice),
-            probes: self.probes.probes(),
+            probes: self.probes.to_probes(),
             kubernetes: self.kubernetes,
             fallback: self.fallback,
             defect: None,
@@ -342,39 +351,43 @@ impl Args {
     }
 }
 
-/// What was typed, where anything was.
-fn one_or<T>(typed: Vec<T>, configured: impl FnOnce() -> Vec<T>) -> Vec<T> {
-    if typed.is_empty() { configured() } else { typed }
+/// Returns `from_flags`, or the configured values if `from_flags` is empty.
+fn flags_or_config<T>(from_flags: Vec<T>, configured: impl FnOnce() -> Vec<T>) -> Vec<T> {
+    if from_flags.is_empty() { configured() } else { from_flags }
 }
 
 impl SandboxFlags {
-    fn place(&self, drills: &DrillsConfig) -> PathBuf {
+    /// Returns the directory in which sandboxes are created.
+    fn parent_dir(&self, drills: &DrillsConfig) -> PathBuf {
         let configured = || drills.sandbox.as_ref().map(PathBuf::from);
         self.sandbox.clone().or_else(configured).unwrap_or_else(std::env::temp_dir)
     }
 }
 
 impl ProbeFlags {
-    fn probes(&self) -> Probes {
-        // Those variables lead to the live cluster.
-        let of_etcd = |name: &std::ffi::OsString| name.to_string_lossy().starts_with("ETCDCTL_");
+    fn to_probes(&self) -> Probes {
+        // `ETCDCTL_*` variables are removed, because they point to the live cluster.
+        let is_etcdctl_variable =
+            |name: &std::ffi::OsString| name.to_string_lossy().starts_with("ETCDCTL_");
         Probes {
             keys: self.expect_key.clone(),
             prefixes: self.expect_prefix.clone(),
             commands: self.exec.clone(),
-            environment: std::env::vars_os().filter(|(name, _)| !of_etcd(name)).collect(),
+            environment: std::env::vars_os()
+                .filter(|(name, _)| !is_etcdctl_variable(name))
+                .collect(),
         }
     }
 }
 
-/// A drill as it is typed with a name and nothing else.
+/// A parser that builds the arguments of a drill from a snapshot name and the defaults.
 #[derive(Debug, clap::Parser)]
 struct Plain {
     #[command(flatten)]
     args: Args,
 }
 
-/// The drill as a level of verification.
+/// Runs a drill with default options on `name`, as a verification level of `etcdr verify`.
 pub(super) async fn verify(
     global: &Global,
     name: &SnapshotName,
@@ -382,40 +395,43 @@ pub(super) async fn verify(
     stop: StopFlag,
 ) -> Result<ExitCode> {
     let words = ["drill".to_owned(), name.to_string()];
-    let plain = <Plain as clap::Parser>::try_parse_from(words).map_err(Failure::other)?;
-    Args { moment, ..plain.args }.run(global, stop).await
+    let defaults = <Plain as clap::Parser>::try_parse_from(words).map_err(Failure::other)?;
+    Args { moment, ..defaults.args }.run(global, stop).await
 }
 
-/// Plants one defect after the other. Their drills are reported nowhere else.
-async fn plant(
+/// Runs one drill for each injected defect, and prints which defects were detected. The reports of
+/// these drills are not stored or sent.
+async fn inject_defects(
     global: &Global,
     request: &DrillRequest,
     caller: &Caller,
     defects: &[DefectFacts],
 ) -> Result<ExitCode> {
-    // Of each drill only the outcome counts.
+    // Only the outcome of each drill matters, so its progress is hidden.
     let caller = Caller { progress: Arc::new(Hidden), ..caller.clone() };
-    let mut planted = Vec::new();
+
+    let mut results = Vec::new();
     for facts in defects {
         if !global.quiet {
             output::say(format!("injecting {}: {}", facts.name, facts.what));
         }
-        planted.push(drill::plant(&global.settings, request, &caller, facts).await?);
+        results.push(drill::plant(&global.settings, request, &caller, facts).await?);
     }
-    let ok = planted.iter().all(|defect| defect.outcome != DefectOutcome::Missed);
-    let report = DrillDefects { defects: planted, ok };
-    output::print(global.output, report, show::defects)?;
+
+    let ok = results.iter().all(|defect| defect.outcome != DefectOutcome::Missed);
+    let report = DrillDefects { defects: results, ok };
+    output::print(global.output, report, show::render_defects)?;
     Ok(if ok { ExitCode::Done } else { ExitCode::Failed })
 }
 
-/// What is done with every drill that is over.
-fn finish(global: &Global, drilled: Drilled) -> Result<ExitCode> {
+/// Prints the notices, report and advice of a finished drill, and returns its exit code.
+fn print_result(global: &Global, drilled: Drilled) -> Result<ExitCode> {
     output::notices(&drilled.notices(), false);
     let Drilled { report, code, next, kept, .. } = drilled;
-    output::print(global.output, report, show::human)?;
+    output::print(global.output, report, show::render_report)?;
     if let Some(next) = next {
         output::say(format!(" next: {}", exit::capital(&next)));
     }
-    kept.iter().for_each(|place| show::how_to_look(place));
+    kept.iter().for_each(|sandbox| show::print_sandbox_instructions(sandbox));
     Ok(code)
 }

@@ -1,5 +1,5 @@
-//! `etcdr agent host-tools`: keeps etcdr and a configuration on the host of a container, for the
-//! day on which no container can be started.
+//! `etcdr agent host-tools`: installs etcdr and its configuration on a container's host, for
+//! outages in which no container can be started.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -13,10 +13,11 @@ use etcdr_schemas::{ExitCode, NoticeKind};
 use crate::failure::{Context as _, Result};
 use crate::{context, output};
 
-/// How often the files are compared: as often as a kubelet renews those of a Secret.
-const EVERY: Duration = Duration::from_secs(60);
-/// This program, also when its file was replaced.
-const PROGRAM: &str = "/proc/self/exe";
+/// The interval between checks of the installed files. It matches the interval at which the kubelet
+/// refreshes a mounted Secret.
+const SYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The path of the running binary, which stays valid even if its file is replaced.
+const CURRENT_EXE: &str = "/proc/self/exe";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -33,54 +34,73 @@ pub(super) struct Args {
 }
 
 impl Args {
-    /// Goes on after a failure: a folder that is read-only now may be writable later, and a
-    /// container that ends would only be started again.
+    /// Installs the files, and keeps them up to date until `stop` is raised unless `--once` is set.
+    ///
+    /// The loop continues after a failure, because a read-only directory may become writable, and a
+    /// container that exits would only be restarted.
     pub(super) async fn run(self, stop: &StopFlag) -> Result<ExitCode> {
-        let mut last_logged = None;
+        let mut last_warning = None;
         loop {
-            let (from, folder) = (self.from.clone(), self.folder.clone());
-            let written = context::blocking(move || install(from.as_deref(), &folder)).await?;
+            let source_dir = self.from.clone();
+            let target_dir = self.folder.clone();
+            let result =
+                context::blocking(move || install(source_dir.as_deref(), &target_dir)).await?;
             if self.once {
-                written?;
+                result?;
                 return Ok(ExitCode::Done);
             }
-            let now = written
+
+            let warning = result
                 .err()
                 .map(|error| NoticeKind::AgentHostToolsFailed.with(format!("{error:#}")));
-            if let Some(warning) = now.as_ref().filter(|_| now != last_logged) {
+            if warning != last_warning
+                && let Some(warning) = &warning
+            {
                 output::notice(warning);
             }
-            last_logged = now;
+            last_warning = warning;
+
             tokio::select! {
-                () = tokio::time::sleep(EVERY) => {}
+                () = tokio::time::sleep(SYNC_INTERVAL) => {}
                 () = stop.raised() => return Ok(ExitCode::Done),
             }
         }
     }
 }
 
-/// Writes this program and the files of `from` into `folder`, where they are not the same there.
-/// Each file is replaced in one step, the configuration last: it names the others.
-fn install(from: Option<&Path>, folder: &Path) -> Result<()> {
-    replace(Path::new(PROGRAM), &folder.join("etcdr"), 0o755)?;
-    let Some(from) = from else { return Ok(()) };
-    let entries = fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))?;
-    let mut files: Vec<PathBuf> = entries.map(|one| Ok(one?.path())).collect::<io::Result<_>>()?;
-    // A volume of Kubernetes has links to the files, and folders of its own whose names have a dot.
+/// Copies this binary and the files in `source_dir` to `target_dir`, skipping those that are
+/// unchanged.
+///
+/// Each file is replaced atomically. The configuration is written last, because it refers to the
+/// other files.
+fn install(source_dir: Option<&Path>, target_dir: &Path) -> Result<()> {
+    copy_if_changed(Path::new(CURRENT_EXE), &target_dir.join("etcdr"), 0o755)?;
+
+    let Some(source_dir) = source_dir else { return Ok(()) };
+    let entries = fs::read_dir(source_dir)
+        .with_context(|| format!("cannot read {}", source_dir.display()))?;
+    let mut files: Vec<PathBuf> =
+        entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    // A Kubernetes volume contains symbolic links to the files, and hidden directories of its own.
     files.retain(|file| file.is_file());
-    files.sort_by_key(|file| file.extension().is_some_and(|end| end == "yaml"));
+    files.sort_by_key(|file| file.extension().is_some_and(|extension| extension == "yaml"));
+
     for file in files {
         let name = file.file_name().unwrap_or_default();
-        replace(&file, &folder.join(name), 0o600)?;
+        copy_if_changed(&file, &target_dir.join(name), 0o600)?;
     }
     Ok(())
 }
 
-fn replace(source: &Path, target: &Path, mode: u32) -> Result<()> {
-    let same = File::open(target).and_then(|there| equal(File::open(source)?, there));
-    if same.unwrap_or(false) {
+/// Atomically replaces `target` with a copy of `source` that has the permissions `mode`, unless the
+/// contents are already equal.
+fn copy_if_changed(source: &Path, target: &Path, mode: u32) -> Result<()> {
+    let is_unchanged =
+        File::open(target).and_then(|existing| has_same_contents(File::open(source)?, existing));
+    if is_unchanged.unwrap_or(false) {
         return Ok(());
     }
+
     let mut out = OutFile::in_place_of(target)?;
     let mut source = File::open(source)?;
     io::copy(&mut source, &mut out)
@@ -89,23 +109,26 @@ fn replace(source: &Path, target: &Path, mode: u32) -> Result<()> {
     Ok(out.commit()?)
 }
 
-/// Whether two files hold the same bytes.
-fn equal(one: File, other: File) -> io::Result<bool> {
-    if one.metadata()?.len() != other.metadata()?.len() {
+/// Returns `true` if the two files have the same contents.
+fn has_same_contents(left: File, right: File) -> io::Result<bool> {
+    if left.metadata()?.len() != right.metadata()?.len() {
         return Ok(false);
     }
-    let (mut one, mut other) = (BufReader::new(one), BufReader::new(other));
+
+    let mut left = BufReader::new(left);
+    let mut right = BufReader::new(right);
     loop {
-        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
-        let length = left.len().min(right.len());
-        if left.get(..length) != right.get(..length) {
+        let left_bytes = left.fill_buf()?;
+        let right_bytes = right.fill_buf()?;
+        let length = left_bytes.len().min(right_bytes.len());
+        if left_bytes.get(..length) != right_bytes.get(..length) {
             return Ok(false);
         }
         if length == 0 {
             return Ok(true);
         }
-        one.consume(length);
-        other.consume(length);
+        left.consume(length);
+        right.consume(length);
     }
 }
 
@@ -116,29 +139,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_has_what_the_container_has_and_secrets_only_for_root() {
-        let place = tempfile::tempdir().unwrap();
-        let [from, folder] = ["from", "host"].map(|name| place.path().join(name));
-        for dir in [&from, &folder] {
+    fn install_copies_changed_files_with_owner_only_permissions() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [source_dir, target_dir] = ["from", "host"].map(|name| temp_dir.path().join(name));
+        for dir in [&source_dir, &target_dir] {
             fs::create_dir(dir).unwrap();
         }
+
         let files = [("store.env", "A=1\n"), ("etcdr.yaml", "cluster: a\n")];
-        for changed in ["", "later"] {
+        for suffix in ["", "later"] {
             for (name, text) in files {
-                fs::write(from.join(name), format!("{text}{changed}")).unwrap();
+                fs::write(source_dir.join(name), format!("{text}{suffix}")).unwrap();
             }
-            install(Some(&from), &folder).unwrap();
+            install(Some(&source_dir), &target_dir).unwrap();
             for (name, text) in files {
-                let file = folder.join(name);
-                assert_eq!(fs::read_to_string(&file).unwrap(), format!("{text}{changed}"));
+                let file = target_dir.join(name);
+                assert_eq!(fs::read_to_string(&file).unwrap(), format!("{text}{suffix}"));
                 assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{name}");
             }
         }
-        let program = folder.join("etcdr");
+
+        let program = target_dir.join("etcdr");
         assert_eq!(program.metadata().unwrap().permissions().mode() & 0o777, 0o755);
-        let written = program.metadata().unwrap().modified().unwrap();
-        install(Some(&from), &folder).unwrap();
-        assert_eq!(program.metadata().unwrap().modified().unwrap(), written, "it was the same");
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 3, "nothing else is left there");
+
+        let modified_at = program.metadata().unwrap().modified().unwrap();
+        install(Some(&source_dir), &target_dir).unwrap();
+        assert_eq!(program.metadata().unwrap().modified().unwrap(), modified_at, "it was the same");
+        assert_eq!(fs::read_dir(&target_dir).unwrap().count(), 3, "nothing else is left there");
     }
 }

@@ -1,4 +1,4 @@
-//! `etcdr agent ready`: a probe that says what to do.
+//! `etcdr agent ready`: a readiness probe that prints the cause of a failure and how to fix it.
 
 use etcdr_schemas::report::{StatusReport, StatusWarning};
 use etcdr_schemas::{ExitCode, Message, Subcommand};
@@ -22,35 +22,52 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let client = self.agent.files.connect(self.agent.agent.as_deref(), global).await?;
         let report = client.status().await?;
-        let knows_recipients = !global.settings.config.repository.recipients.is_empty();
-        let reasons = reasons(&report, knows_recipients, self.through.as_deref());
+
+        let has_recipients = !global.settings.config.repository.recipients.is_empty();
+        let reasons = not_ready_reasons(&report, has_recipients, self.through.as_deref());
         output::lines(&reasons)?;
         Ok(if report.ready { ExitCode::Done } else { ExitCode::Failed })
     }
 }
 
-/// Why an agent cannot save, each with what to do. Nothing where it can.
-fn reasons(report: &StatusReport, knows_recipients: bool, through: Option<&str>) -> Vec<String> {
+/// Returns the reasons why the agent cannot save snapshots, each with its advice. The list is empty
+/// if the agent is ready.
+fn not_ready_reasons(
+    report: &StatusReport,
+    has_recipients: bool,
+    command_prefix: Option<&str>,
+) -> Vec<String> {
     if report.ready {
         return Vec::new();
     }
-    // That there is no new snapshot follows from the others.
-    let causes = report.warnings.iter().filter(|one| one.urgent && one.code != "age.over_target");
+
+    // An overdue snapshot is only a consequence of the other warnings.
+    let causes = report
+        .warnings
+        .iter()
+        .filter(|warning| warning.urgent && warning.code != "age.over_target");
     let lines: Vec<String> =
-        causes.map(|warning| line(warning, knows_recipients, through)).collect();
+        causes.map(|warning| render_warning(warning, has_recipients, command_prefix)).collect();
     if lines.is_empty() { report.not_ready.clone() } else { lines }
 }
 
-/// Renders a warning and its advice, with commands that work where the agent runs.
-fn line(warning: &StatusWarning, knows_recipients: bool, through: Option<&str>) -> String {
+/// Renders a warning and its advice, and adapts the suggested commands to the agent's environment.
+fn render_warning(
+    warning: &StatusWarning,
+    has_recipients: bool,
+    command_prefix: Option<&str>,
+) -> String {
     let render = |message: Message| {
         let adapted = message.edit_commands(|command| {
-            if knows_recipients && command.is(Subcommand::Init) {
+            if has_recipients && command.is(Subcommand::Init) {
                 command.remove_flag("--recipient");
             }
-            // `recover` runs on the host, and `kubectl exec` needs the etcd that is down.
-            if let Some(through) = through.filter(|_| !command.is(Subcommand::Recover)) {
-                command.program = format!("{through} {}", command.program);
+            // `recover` gets no prefix. It runs on the host, and `kubectl exec` does not work while
+            // etcd is down.
+            if let Some(command_prefix) =
+                command_prefix.filter(|_| !command.is(Subcommand::Recover))
+            {
+                command.program = format!("{command_prefix} {}", command.program);
             }
         });
         adapted.to_string()
@@ -65,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_adapted_whatever_the_wording() {
+    fn suggested_commands_are_adapted_regardless_of_wording() {
         let init = || Subcommand::Init.args(["--repository", "b", "--recipient", "AGE"]);
         let cases = [
             (
@@ -90,7 +107,7 @@ mod tests {
             ),
         ];
 
-        for (message, knows_recipients, through, expected) in cases {
+        for (message, has_recipients, command_prefix, expected) in cases {
             let (text, parts) = message.into_fields();
             let warning = StatusWarning {
                 code: "store.failed".to_owned(),
@@ -104,7 +121,7 @@ mod tests {
                 next_parts: parts,
             };
             assert_eq!(
-                line(&warning, knows_recipients, through),
+                render_warning(&warning, has_recipients, command_prefix),
                 format!("{expected}. {expected}")
             );
         }

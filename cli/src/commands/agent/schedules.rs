@@ -1,4 +1,5 @@
-//! `etcdr agent pause` and `resume`: of one agent, or of all that save the cluster.
+//! `etcdr agent pause` and `resume`: pauses or resumes schedules on one agent, or on all agents of
+//! the cluster.
 
 use etcdr_schemas::report::{ScheduleStatus, StatusReport};
 use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
@@ -24,52 +25,63 @@ pub(super) struct Args {
 }
 
 impl Args {
-    /// Exit code 3 when nothing changed: who asked believed that something would.
+    /// Pauses the schedules if `pause` is set, and resumes them otherwise. Returns exit code 3 if
+    /// nothing changed, because the user expected a change, or if another pause still applies.
     pub(super) async fn run(self, global: &Global, pause: bool) -> Result<ExitCode> {
         let client = self.agent.files.connect(self.agent.agent.as_deref(), global).await?;
-        let (name, all) = (self.schedule, self.all);
+        let name = self.schedule;
+        let all = self.all;
         let changed = if pause {
             client.pause(name.clone(), all).await?
         } else {
             client.resume(name.clone(), all).await?
         };
+
         let status = client.status().await?;
         if changed.is_empty()
             && let Some(name) = &name
-            && !status.schedules.iter().any(|one| one.name == *name)
+            && !status.schedules.iter().any(|schedule| schedule.name == *name)
         {
-            return Err(no_such_schedule(name, &status).into());
+            return Err(unknown_schedule_error(name, &status).into());
         }
-        let rests = if pause { None } else { still_paused(&status, name.as_deref(), all) };
+
+        let remaining_pause =
+            if pause { None } else { remaining_pause_warning(&status, name.as_deref(), all) };
         if changed.is_empty() {
-            let which = name.as_deref().unwrap_or("the schedules");
+            let subject = name.as_deref().unwrap_or("the schedules");
             let verb = if name.is_some() { "is" } else { "are" };
-            let state = already(pause, all);
-            let why = rests.map(|rests| message!["; ", rests]).unwrap_or_default();
-            let text = message![format!("nothing was changed: {which} {verb} {state}"), why];
+            let state = describe_unchanged_state(pause, all);
+            let detail = remaining_pause
+                .map(|remaining_pause| message!["; ", remaining_pause])
+                .unwrap_or_default();
+            let text = message![format!("nothing was changed: {subject} {verb} {state}"), detail];
             output::notice(&NoticeKind::CommandNoChange.with(text));
             return Ok(ExitCode::Warnings);
         }
+
         output::lines(&changed)?;
-        if let Some(rests) = rests {
-            output::notice(&NoticeKind::ScheduleStillPaused.with(rests));
+        if let Some(remaining_pause) = remaining_pause {
+            output::notice(&NoticeKind::ScheduleStillPaused.with(remaining_pause));
             return Ok(ExitCode::Warnings);
         }
+
         if pause && !global.quiet {
             output::notice(&if all {
-                NoticeKind::SchedulePausedForAll.with(for_all())
+                NoticeKind::SchedulePausedForAll.with(cluster_pause_note())
             } else {
-                NoticeKind::SchedulePaused.with(ONLY_THIS_ONE)
+                NoticeKind::SchedulePaused.with(LOCAL_PAUSE_NOTE)
             });
         }
         Ok(ExitCode::Done)
     }
 }
 
-const ONLY_THIS_ONE: &str = "only this agent is paused; the agents of the other members will take \
-    over these scheduled runs. Use --all to pause all agents";
+/// The note that is printed after pausing only this agent.
+const LOCAL_PAUSE_NOTE: &str = "only this agent is paused; the agents of the other members will \
+    take over these scheduled runs. Use --all to pause all agents";
 
-fn for_all() -> Message {
+/// Returns the note that is printed after pausing all agents.
+fn cluster_pause_note() -> Message {
     message![
         "no agent of this cluster will start a snapshot for these schedules until you run ",
         Subcommand::AgentResume.args(["--all"]),
@@ -77,7 +89,8 @@ fn for_all() -> Message {
     ]
 }
 
-const fn already(pause: bool, all: bool) -> &'static str {
+/// Describes the existing state of a schedule that a pause or resume request did not change.
+const fn describe_unchanged_state(pause: bool, all: bool) -> &'static str {
     match (pause, all) {
         (true, false) => "already paused",
         (true, true) => "already paused for all agents",
@@ -86,15 +99,29 @@ const fn already(pause: bool, all: bool) -> &'static str {
     }
 }
 
-/// What a resume of one kind leaves: a pause of the other kind.
-fn still_paused(status: &StatusReport, name: Option<&str>, all: bool) -> Option<Message> {
-    let rests = |one: &&ScheduleStatus| {
-        let other = if all { one.paused } else { one.paused_for_all.is_some() };
-        other && name.is_none_or(|name| name == one.name)
+/// Returns a warning about schedules that remain paused after a resume. Resuming one agent does not
+/// lift a cluster-wide pause, and vice versa.
+fn remaining_pause_warning(
+    status: &StatusReport,
+    name: Option<&str>,
+    all: bool,
+) -> Option<Message> {
+    let is_still_paused = |schedule: &&ScheduleStatus| {
+        let has_other_pause = if all { schedule.paused } else { schedule.paused_for_all.is_some() };
+        has_other_pause && name.is_none_or(|name| name == schedule.name)
     };
-    let names: Vec<_> =
-        status.schedules.iter().filter(rests).map(|one| one.name.as_str()).collect();
-    let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
+
+    let names: Vec<_> = status
+        .schedules
+        .iter()
+        .filter(is_still_paused)
+        .map(|schedule| schedule.name.as_str())
+        .collect();
+    let names = names.join(", ");
+    if names.is_empty() {
+        return None;
+    }
+
     Some(if all {
         message![format!("still paused on this agent: {names}; run "), Subcommand::AgentResume]
     } else {
@@ -105,13 +132,13 @@ fn still_paused(status: &StatusReport, name: Option<&str>, all: bool) -> Option<
     })
 }
 
-fn no_such_schedule(name: &str, status: &StatusReport) -> CliError {
-    let known: Vec<_> = status.schedules.iter().map(|one| one.name.as_str()).collect();
-    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+fn unknown_schedule_error(name: &str, status: &StatusReport) -> CliError {
+    let names: Vec<_> = status.schedules.iter().map(|schedule| schedule.name.as_str()).collect();
+    let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     CliError {
         what: format!("the agent has no schedule named {name}"),
         safe: "Nothing was changed.".into(),
-        next: format!("Use one of the agent's schedules: {known}.").into(),
+        next: format!("Use one of the agent's schedules: {names}.").into(),
         code: ExitCode::Failed,
     }
 }

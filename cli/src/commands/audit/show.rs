@@ -1,4 +1,4 @@
-//! Prints what an audit found, for people.
+//! Renders audit results as text.
 
 use std::collections::BTreeMap;
 
@@ -11,36 +11,40 @@ use etcdr_schemas::report::{
 use crate::short_ids::ShortIds;
 use crate::{output, prose};
 
-/// Findings of one code that are shown one by one on stderr.
-const MAX_SHOWN: u64 = 10;
+/// The maximum number of findings with the same code that are printed to stderr.
+const MAX_FINDINGS_PER_CODE: u64 = 10;
 
-/// Snapshots that a table has rows for. Those with findings always have one.
-const ROWS: usize = 40;
+/// The maximum number of table rows. Snapshots with findings are always listed, even beyond this
+/// limit.
+const MAX_ROWS: usize = 40;
 
-/// Prints the findings on stderr, the worst first, and the advice once for each code.
-pub(super) fn findings(report: &AuditReport) {
-    let deep = report.results.iter().flat_map(|result| &result.findings);
-    let mut all: Vec<&Finding> = report.findings.iter().chain(deep).collect();
-    all.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+/// Prints the findings to stderr, most severe first, with the advice once per finding code.
+pub(super) fn print_findings(report: &AuditReport) {
+    let snapshot_findings = report.results.iter().flat_map(|result| &result.findings);
+    let mut findings: Vec<&Finding> = report.findings.iter().chain(snapshot_findings).collect();
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for finding in all {
+    for finding in findings {
         let count = counts.entry(&finding.code).or_default();
         *count = count.saturating_add(1);
         let total = report.counts.get(&finding.code).copied().unwrap_or(*count);
-        if *count <= MAX_SHOWN {
-            let word = match finding.severity {
+
+        if *count <= MAX_FINDINGS_PER_CODE {
+            let label = match finding.severity {
                 Severity::Damage => "damage",
                 Severity::Warning => "warning",
                 Severity::Notice => "note",
             };
             output::say(format!(
-                "{word}: {}: {}: {}",
+                "{label}: {}: {}: {}",
                 finding.code, finding.place, finding.message
             ));
         }
-        if *count == MAX_SHOWN.min(total) {
-            if total > MAX_SHOWN {
-                let more = total.saturating_sub(MAX_SHOWN);
+
+        if *count == MAX_FINDINGS_PER_CODE.min(total) {
+            if total > MAX_FINDINGS_PER_CODE {
+                let more = total.saturating_sub(MAX_FINDINGS_PER_CODE);
                 output::say(format!("  … and {more} more; use --output json to see all"));
             }
             output::say(format!("  next: {}", finding.advice));
@@ -48,31 +52,39 @@ pub(super) fn findings(report: &AuditReport) {
     }
 }
 
-/// One audit.
-pub(super) fn one(report: &AuditReport) -> String {
-    let mut text = Vec::new();
+/// Renders the report of one audit as a table of snapshots followed by a summary.
+pub(super) fn render_report(report: &AuditReport) -> String {
+    let mut lines = Vec::new();
+
     let has_findings =
         |result: &&AuditResult| result.outcome != AuditOutcome::Good || !result.findings.is_empty();
     let (notable, good): (Vec<_>, Vec<_>) = report.results.iter().partition(has_findings);
-    let shown = notable.len().max(ROWS);
+    let max_rows = notable.len().max(MAX_ROWS);
+
     let ids = ShortIds::of(report.results.iter().map(|result| &result.id));
-    let row = |result| row(result, &report.findings, &ids);
-    let rows: Vec<_> = notable.into_iter().chain(good).take(shown).map(row).collect();
+    let rows: Vec<_> = notable
+        .into_iter()
+        .chain(good)
+        .take(max_rows)
+        .map(|result| result_row(result, &report.findings, &ids))
+        .collect();
     let hidden = report.results.len().saturating_sub(rows.len());
+
     if !rows.is_empty() {
         let columns = [("ID", 0), ("RESULT", 0), ("PASSED", 1), ("READ", 2), ("FINDINGS", 0)];
-        text.push(output::table(columns, &rows));
+        lines.push(output::table(columns, &rows));
     }
     if hidden > 0 {
-        text.push(format!("… and {hidden} more, all valid"));
+        lines.push(format!("… and {hidden} more, all valid"));
     }
-    text.extend(summary(report).iter().map(|line| prose::hanging(line, 2)));
-    text.join("\n")
+
+    lines.extend(summary_lines(report).iter().map(|line| prose::hanging(line, 2)));
+    lines.join("\n")
 }
 
-/// All clusters.
-pub(super) fn all(set: &AuditSet) -> String {
-    let audits: Vec<_> = set.audits.iter().map(one).collect();
+/// Renders the audit reports of all clusters.
+pub(super) fn render_reports(set: &AuditSet) -> String {
+    let audits: Vec<_> = set.audits.iter().map(render_report).collect();
     if audits.is_empty() {
         "no clusters found in this repository or shard".to_owned()
     } else {
@@ -80,20 +92,25 @@ pub(super) fn all(set: &AuditSet) -> String {
     }
 }
 
-fn row(result: &AuditResult, of_all: &[Finding], ids: &ShortIds) -> [String; 5] {
+/// Builds the table row of one snapshot. `inventory_findings` are the findings for the cluster as a
+/// whole.
+fn result_row(result: &AuditResult, inventory_findings: &[Finding], ids: &ShortIds) -> [String; 5] {
     let outcome = match result.outcome {
         AuditOutcome::Good => "valid",
         AuditOutcome::Damaged => "DAMAGED",
         AuditOutcome::Unchecked => "not checked",
     };
-    // What the inventory found names the snapshot by its objects.
+
+    // Inventory findings refer to a snapshot through object keys, which contain its ID.
     let id = result.id.to_string();
-    let its =
-        of_all.iter().filter(|one| one.severity > Severity::Notice && one.place.contains(&id));
+    let related = inventory_findings
+        .iter()
+        .filter(|finding| finding.severity > Severity::Notice && finding.place.contains(&id));
     let mut codes: Vec<&str> =
-        result.findings.iter().chain(its).map(|finding| finding.code.as_str()).collect();
+        result.findings.iter().chain(related).map(|finding| finding.code.as_str()).collect();
     codes.sort_unstable();
     codes.dedup();
+
     [
         ids.shown(&result.id),
         outcome.to_owned(),
@@ -103,28 +120,21 @@ fn row(result: &AuditResult, of_all: &[Finding], ids: &ShortIds) -> [String; 5] 
     ]
 }
 
-fn summary(report: &AuditReport) -> Vec<String> {
-    let (totals, inventory) = (&report.totals, &report.inventory);
+/// Returns the summary lines: the verdict, the totals, and notes on former recipients and deleted
+/// data.
+fn summary_lines(report: &AuditReport) -> Vec<String> {
+    let totals = &report.totals;
+    let inventory = &report.inventory;
     let verdict = match report.verdict {
         AuditVerdict::Good => "valid",
         AuditVerdict::Warnings => "needs attention",
         AuditVerdict::Damaged => "DAMAGED",
     };
-    let left = report.pending.len();
-    let state = match report.state {
-        AuditState::Complete => "audit complete".to_owned(),
-        AuditState::OutOfBudget => {
-            format!("size or time limit reached, {left} remaining: continue with --resume")
-        }
-        AuditState::Interrupted => format!("interrupted, {left} remaining: continue with --resume"),
-        AuditState::Running => {
-            format!("killed or still running, {left} remaining: continue with --resume")
-        }
-    };
-    let name = |id: Option<etcdr_schemas::SnapshotId>| {
+    let state = describe_progress(report);
+    let id_or_none = |id: Option<etcdr_schemas::SnapshotId>| {
         id.map_or_else(|| "none".to_owned(), |id| id.to_string())
     };
-    let never = match inventory.never_verified {
+    let never_verified = match inventory.never_verified {
         0 => String::new(),
         count => format!(" ({count} never verified)"),
     };
@@ -132,6 +142,7 @@ fn summary(report: &AuditReport) -> Vec<String> {
         0 => String::new(),
         count => format!(" ({count} more pruned or deleted)"),
     };
+
     let mut lines = vec![
         format!(
             "cluster {}: {verdict} at level {}: {} valid, {} damaged, {} not checked of {} \
@@ -152,17 +163,19 @@ fn summary(report: &AuditReport) -> Vec<String> {
             report.settings.seed,
         ),
         format!(
-            "latest: {}; latest verified: {}{never}",
-            name(inventory.newest),
-            name(inventory.newest_verified)
+            "latest: {}; latest verified: {}{never_verified}",
+            id_or_none(inventory.newest),
+            id_or_none(inventory.newest_verified)
         ),
     ];
-    let former = inventory.readers.iter().filter(|reader| !reader.current);
-    lines.extend(former.map(|reader| {
+
+    let former_recipients = inventory.readers.iter().filter(|reader| !reader.current);
+    lines.extend(former_recipients.map(|reader| {
         let AuditReader { recipient, snapshots, .. } = reader;
         let snapshots = counted(snapshots, "snapshot");
         format!("former recipient {recipient} can still decrypt {snapshots}, but no new ones")
     }));
+
     if inventory.unlisted_images > 0 {
         lines.push(format!(
             "the data of {} remains until the next prune, and can still be decrypted with the same \
@@ -171,4 +184,21 @@ fn summary(report: &AuditReport) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Describes whether the audit is complete, and otherwise how many snapshots remain.
+fn describe_progress(report: &AuditReport) -> String {
+    let remaining = report.pending.len();
+    match report.state {
+        AuditState::Complete => "audit complete".to_owned(),
+        AuditState::OutOfBudget => {
+            format!("size or time limit reached, {remaining} remaining: continue with --resume")
+        }
+        AuditState::Interrupted => {
+            format!("interrupted, {remaining} remaining: continue with --resume")
+        }
+        AuditState::Running => {
+            format!("killed or still running, {remaining} remaining: continue with --resume")
+        }
+    }
 }

@@ -1,17 +1,18 @@
-//! The example of a configuration: every key with its default, and keys without one as a comment.
+//! Generates the example configuration, which lists every setting with its default. Settings
+//! without a default are commented out.
 
 use etcdr_schemas::config::{CompactConfig, Config, CopyConfig, DefragmentConfig, Retention};
 use etcdr_schemas::units::{Size, Span};
 
 use crate::failure::{Failure, Result};
 
-const HEAD: &str = "\
+const HEADER_COMMENT: &str = "\
 # All settings with their defaults. Only repository.url is required. Settings that are commented
 # out are unset by default, and show an example value.
 ";
 
-/// Examples of values for keys whose default is not to be set.
-const SAMPLES: [(&str, &str); 42] = [
+/// Example values for the settings that are unset by default, as (path, value).
+const EXAMPLE_VALUES: [(&str, &str); 42] = [
     ("etcd.cacert", "/etc/kubernetes/pki/etcd/ca.crt"),
     ("etcd.cert", "/etc/kubernetes/pki/etcd/healthcheck-client.crt"),
     ("etcd.key", "/etc/kubernetes/pki/etcd/healthcheck-client.key"),
@@ -59,29 +60,30 @@ const SAMPLES: [(&str, &str); 42] = [
     ("node.etcd_bin_dir", "/usr/local/bin"),
 ];
 
-/// The text of the example.
-pub(super) fn text() -> Result<String> {
+/// Returns the example configuration as YAML.
+pub(super) fn render_example() -> Result<String> {
     let mut config = Config::default();
     config.repository.url = "s3://bucket/prefix".to_owned();
-    // Parts that are off by default are shown with their defaults, behind a comment sign.
+    // Sections that are disabled by default are shown with their defaults, but commented out.
     config.maintenance.defragment = Some(DefragmentConfig::default());
     config.maintenance.compact = Some(CompactConfig::default());
     let yaml = serde_saphyr::to_string(&config).map_err(Failure::other)?;
-    let mut text = HEAD.to_owned();
+
+    let mut text = HEADER_COMMENT.to_owned();
     let mut path = Vec::new();
     for line in yaml.lines() {
         if line == "repositories: []" {
-            text.push_str(&second()?);
+            text.push_str(&replica_example()?);
             continue;
         }
-        text.push_str(&shown(line, &mut path));
+        text.push_str(&render_line(line, &mut path));
         text.push('\n');
     }
     Ok(text)
 }
 
-/// A further repository with all its keys, as a comment.
-fn second() -> Result<String> {
+/// Returns a commented-out `repositories` section that shows every setting of a replica.
+fn replica_example() -> Result<String> {
     let file = |name: &str| Some(format!("/etc/etcdr/{name}"));
     let retention = Retention {
         keep_last: Some(7),
@@ -103,26 +105,31 @@ fn second() -> Result<String> {
         retention,
         ..CopyConfig::default()
     }];
+
     let yaml = serde_saphyr::to_string(&serde_json::json!({ "repositories": repositories }))
         .map_err(Failure::other)?;
     Ok(yaml.lines().map(|line| format!("# {line}\n")).collect())
 }
 
-/// One line as it is shown; `path` are the keys above it.
-fn shown<'a>(line: &'a str, path: &mut Vec<&'a str>) -> String {
-    let inner = line.trim_start();
-    let indent = line.len() - inner.len();
-    let (key, value) = inner.split_once(':').unwrap_or((inner, ""));
+/// Returns `line` as it appears in the example, commented out if its setting is unset by default.
+/// `path` tracks the enclosing keys from one call to the next.
+fn render_line<'a>(line: &'a str, path: &mut Vec<&'a str>) -> String {
+    let trimmed = line.trim_start();
+    let indent = line.len() - trimmed.len();
+    let (key, value) = trimmed.split_once(':').unwrap_or((trimmed, ""));
+
     path.truncate(indent / 2);
     path.push(key);
-    let whole = path.join(".");
+    let setting = path.join(".");
     let margin = " ".repeat(indent);
-    if let Some((_, sample)) = SAMPLES.iter().find(|(key, _)| *key == whole) {
+
+    if let Some((_, sample)) = EXAMPLE_VALUES.iter().find(|(key, _)| *key == setting) {
         return format!("{margin}# {key}: {sample}");
     }
-    let off = ["maintenance.defragment", "maintenance.compact"];
-    match off.iter().find(|part| whole.starts_with(**part)) {
-        Some(part) if whole == *part => format!("{margin}# {key}:"),
+
+    let disabled_sections = ["maintenance.defragment", "maintenance.compact"];
+    match disabled_sections.iter().find(|section| setting.starts_with(**section)) {
+        Some(section) if setting == *section => format!("{margin}# {key}:"),
         Some(_) => format!("{}# {}{key}:{value}", " ".repeat(2), " ".repeat(indent - 2)),
         None => line.to_owned(),
     }
@@ -134,40 +141,49 @@ mod tests {
 
     use super::*;
 
-    /// Paths of the values in a document, the first item of a list for all.
-    fn keys(value: &serde_json::Value, path: &str, found: &mut Vec<String>) {
+    /// Appends the path of every leaf in `value` to `paths`. The first item of a list represents
+    /// all of its items.
+    fn collect_leaf_paths(value: &serde_json::Value, path: &str, paths: &mut Vec<String>) {
         match value {
             serde_json::Value::Object(fields) => {
-                fields.iter().for_each(|(name, one)| keys(one, &format!("{path}/{name}"), found));
+                for (name, child) in fields {
+                    collect_leaf_paths(child, &format!("{path}/{name}"), paths);
+                }
             }
             serde_json::Value::Array(items) if items.iter().any(serde_json::Value::is_object) => {
-                keys(&items[0], path, found);
+                collect_leaf_paths(&items[0], path, paths);
             }
             value => {
                 assert!(!value.is_null(), "{path} is null");
-                found.push(path.to_owned());
+                paths.push(path.to_owned());
             }
         }
     }
 
     #[test]
-    fn the_example_is_the_defaults_and_without_its_comment_signs_every_key() {
-        let text = text().unwrap();
-        let plain: Config = parse(serde_saphyr::from_str(&text).unwrap()).unwrap();
+    fn example_matches_defaults_and_mentions_every_setting() {
+        let text = render_example().unwrap();
+        let parsed: Config = parse(serde_saphyr::from_str(&text).unwrap()).unwrap();
         let mut defaults = Config::default();
         defaults.repository.url = "s3://bucket/prefix".to_owned();
-        assert_eq!(plain, defaults);
+        assert_eq!(parsed, defaults);
         assert!(!text.contains("null"), "{text}");
-        let body = text.strip_prefix(HEAD).unwrap().replace("# ", "");
+
+        let body = text.strip_prefix(HEADER_COMMENT).unwrap().replace("# ", "");
         let document: serde_json::Value = serde_saphyr::from_str(&body).unwrap();
         let full = parse(document.clone()).unwrap();
-        let (mut shown, mut all) = (Vec::new(), Vec::new());
-        keys(&document, "", &mut shown);
-        // What is serialised from the filled configuration has every key.
-        keys(&serde_json::to_value(full).unwrap(), "", &mut all);
-        shown.sort();
-        all.sort();
-        assert_eq!(shown, all);
-        assert!(all.contains(&"/maintenance/compact/keep_revisions".to_owned()), "{all:?}");
+
+        let mut example_paths = Vec::new();
+        let mut all_paths = Vec::new();
+        collect_leaf_paths(&document, "", &mut example_paths);
+        // Serializing the fully populated configuration produces every key.
+        collect_leaf_paths(&serde_json::to_value(full).unwrap(), "", &mut all_paths);
+        example_paths.sort();
+        all_paths.sort();
+        assert_eq!(example_paths, all_paths);
+        assert!(
+            all_paths.contains(&"/maintenance/compact/keep_revisions".to_owned()),
+            "{all_paths:?}"
+        );
     }
 }

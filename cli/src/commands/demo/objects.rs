@@ -1,11 +1,12 @@
-//! Keys and values like those of a Kubernetes API server, for the demo.
+//! Generates keys and values for the demo that resemble those of a Kubernetes API server.
 //!
-//! A number always gives the same object, so that a demo can be repeated.
+//! An index always produces the same object, so the demo is repeatable.
 
 use bytes::Bytes;
 
 const NAMESPACES: [&str; 6] =
     ["default", "kube-system", "payments", "checkout", "monitoring", "ingress"];
+/// The generated resources, as (key path, kind).
 const KINDS: [(&str, &str); 5] = [
     ("pods", "Pod"),
     ("configmaps", "ConfigMap"),
@@ -14,37 +15,38 @@ const KINDS: [(&str, &str); 5] = [
     ("deployments", "Deployment"),
 ];
 
-/// The `n`-th object.
-pub(super) fn object(n: u32) -> (Bytes, Bytes) {
-    let mix = scramble(n);
-    let pick = |len: usize, shift: u32| (mix >> shift) as usize % len;
+/// Returns the key and value of the object with the given index.
+pub(super) fn generate_object(index: u32) -> (Bytes, Bytes) {
+    let hash = scramble(index);
+    let pick = |len: usize, shift: u32| (hash >> shift) as usize % len;
     let (resource, kind) = KINDS[pick(KINDS.len(), 3)];
     let namespace = NAMESPACES[pick(NAMESPACES.len(), 11)];
-    let name = format!("{}-{n:06}", kind.to_lowercase());
+
+    let name = format!("{}-{index:06}", kind.to_lowercase());
     let key = format!("/registry/{resource}/{namespace}/{name}");
-    (key.into(), value(kind, namespace, &name, mix).into())
+    (key.into(), encode_value(kind, namespace, &name, hash).into())
 }
 
-/// JSON in the API server's envelope, a few hundred bytes to two kilobytes.
-fn value(kind: &str, namespace: &str, name: &str, mix: u32) -> Vec<u8> {
+/// Returns a JSON object in the API server's storage envelope, between a few hundred bytes and two
+/// kilobytes in size.
+fn encode_value(kind: &str, namespace: &str, name: &str, hash: u32) -> Vec<u8> {
     let mut value = b"k8s\0\n\x0c\n\x02v1\x12".to_vec();
-    let repeated =
-        "env: production; tier: backend; managed-by: helm; ".repeat(1 + mix as usize % 24);
+    let note = "env: production; tier: backend; managed-by: helm; ".repeat(1 + hash as usize % 24);
     value.extend_from_slice(
         format!(
             "{{\"kind\":\"{kind}\",\"metadata\":{{\"name\":\"{name}\",\
              \"namespace\":\"{namespace}\",\
-             \"uid\":\"{mix:08x}-{:08x}\",\"annotations\":{{\"note\":\"{repeated}\"}}}}}}",
-            scramble(mix)
+             \"uid\":\"{hash:08x}-{:08x}\",\"annotations\":{{\"note\":\"{note}\"}}}}}}",
+            scramble(hash)
         )
         .as_bytes(),
     );
     value
 }
 
-/// Spreads a counter over all bits.
-fn scramble(n: u32) -> u32 {
-    let mut x = n.wrapping_mul(0x9E37_79B9) ^ 0x85EB_CA6B;
+/// Hashes `input`, so that consecutive numbers differ in all bit positions.
+fn scramble(input: u32) -> u32 {
+    let mut x = input.wrapping_mul(0x9E37_79B9) ^ 0x85EB_CA6B;
     x ^= x >> 15;
     x = x.wrapping_mul(0x2C1B_3C6D);
     x ^ (x >> 13)
@@ -56,8 +58,9 @@ mod tests {
 
     #[test]
     fn objects_are_distinct_and_repeatable() {
-        let keys: std::collections::BTreeSet<_> = (0..2000).map(|n| object(n).0).collect();
+        let keys: std::collections::BTreeSet<_> =
+            (0..2000).map(|index| generate_object(index).0).collect();
         assert_eq!(keys.len(), 2000);
-        assert_eq!(object(7), object(7));
+        assert_eq!(generate_object(7), generate_object(7));
     }
 }

@@ -1,4 +1,4 @@
-//! The stages of the demo with their times, printed on stderr as they end.
+//! Times the stages of the demo, and prints each one to stderr when it finishes.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use etcdr_schemas::report::DemoStage;
 use crate::failure::Result;
 use crate::output;
 
-/// The stages so far.
+/// The demo stages that have finished.
 pub(super) struct StageLog {
     quiet: bool,
     stages: Vec<DemoStage>,
@@ -18,15 +18,17 @@ impl StageLog {
         Self { quiet, stages: Vec::new() }
     }
 
-    /// Runs one stage and prints its result.
+    /// Runs and times one stage, and prints its outcome. `work` returns a value for the caller and
+    /// a description of the outcome.
     pub(super) async fn run<T>(
         &mut self,
         name: &str,
         work: impl Future<Output = Result<(T, String)>>,
     ) -> Result<T> {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let (value, outcome) = work.await?;
-        let seconds = begin.elapsed().as_secs_f64();
+        let seconds = started_at.elapsed().as_secs_f64();
+
         if !self.quiet {
             output::say(format!(
                 "{:>2}. {name:<44} {seconds:>7.2} s   {outcome}",
@@ -37,7 +39,7 @@ impl StageLog {
         Ok(value)
     }
 
-    /// All stages, for the report.
+    /// Returns the finished stages for the report.
     pub(super) fn into_stages(self) -> Vec<DemoStage> {
         self.stages
     }

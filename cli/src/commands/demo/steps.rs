@@ -1,5 +1,7 @@
-//! The steps of the demo: a cluster is written to, saved, destroyed, and restored with three
-//! members.
+//! The steps of the demo, which populates a cluster, backs it up, destroys it and restores it with
+//! three members.
+//!
+//! Each step returns its result together with a line of text that describes the outcome.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,51 +23,62 @@ use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::{DemoReport, RestoreReceipt};
 use etcdr_schemas::{ClusterName, Hidden, Progress, Revision};
 
-use super::objects::object;
+use super::objects::generate_object;
 use super::stage_log::StageLog;
 use crate::failure::{Context as _, Failure, Result};
 use crate::{context, output};
 
-/// What the steps work with.
-pub(super) struct Setup {
+/// The inputs of the demo.
+pub(super) struct DemoSetup {
+    /// The number of keys to write.
     pub(super) keys: u32,
+    /// The etcd binary to run.
     pub(super) binary: EtcdBinary,
+    /// The temporary directory that contains all files of the demo.
     pub(super) root: PathBuf,
 }
 
-/// What a live store holds, as far as it can be asked for quickly.
+/// A summary of a running member's key-value store that is quick to query and compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Contents {
+struct KeyspaceSummary {
     revision: Revision,
     hash: u32,
     keys: i64,
 }
 
-const MEMBERS: [&str; 3] = ["a", "b", "c"];
+const MEMBER_NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Runs all steps.
-pub(super) async fn run(setup: &Setup, quiet: bool) -> Result<DemoReport> {
+/// Runs all steps in order and returns the report.
+pub(super) async fn run(setup: &DemoSetup, quiet: bool) -> Result<DemoReport> {
     let mut log = StageLog::new(quiet);
-    let (cluster, endpoint) = log.run("Start a temporary etcd", start_one(setup)).await?;
+    let (cluster, endpoint) =
+        log.run("Start a temporary etcd", start_original_cluster(setup)).await?;
     let name = format!("Write {} Kubernetes-like keys", setup.keys);
-    let before = log.run(&name, write(&endpoint, setup.keys)).await?;
+    let original = log.run(&name, write_objects(&endpoint, setup.keys)).await?;
+
     let (repository, identities) =
-        log.run("Create keys and an encrypted repository", prepare(setup)).await?;
-    let manifest = log.run("Save a snapshot", save(&repository, &endpoint)).await?;
-    log.run("Verify the stored snapshot", check(&repository, &manifest, &identities)).await?;
-    log.run("Stop etcd and delete its data directory", lose(setup, cluster)).await?;
-    let urls = free_urls(MEMBERS.len())?;
+        log.run("Create keys and an encrypted repository", create_repository(setup)).await?;
+    let manifest = log.run("Save a snapshot", save_snapshot(&repository, &endpoint)).await?;
+    log.run("Verify the stored snapshot", verify_snapshot(&repository, &manifest, &identities))
+        .await?;
+
+    log.run("Stop etcd and delete its data directory", destroy_cluster(setup, cluster)).await?;
+    let urls = free_urls(MEMBER_NAMES.len())?;
     let receipt = log
         .run(
             "Restore into a NEW three-member cluster",
-            restore(setup, &repository, &manifest, &identities, &urls),
+            restore_cluster(setup, &repository, &manifest, &identities, &urls),
         )
         .await?;
-    let cluster = log.run("Start the three members", start_three(setup, &urls)).await?;
+    let cluster = log.run("Start the three members", start_restored_cluster(setup, &urls)).await?;
     let identical = log
-        .run("Compare each member with the original", compare(&cluster, before, &receipt))
+        .run(
+            "Compare each member with the original",
+            compare_with_original(&cluster, original, &receipt),
+        )
         .await?;
-    log.run("Write to the new cluster", accept_write(&cluster, before.revision)).await?;
+    log.run("Write to the new cluster", check_write_succeeds(&cluster, original.revision)).await?;
+
     cluster.stop().await?;
     Ok(DemoReport {
         etcd_version: setup.binary.version().to_string(),
@@ -74,7 +87,8 @@ pub(super) async fn run(setup: &Setup, quiet: bool) -> Result<DemoReport> {
     })
 }
 
-async fn start_one(setup: &Setup) -> Result<((LocalCluster, String), String)> {
+/// Starts the single-member cluster to back up, and returns it with its endpoint.
+async fn start_original_cluster(setup: &DemoSetup) -> Result<((LocalCluster, String), String)> {
     let members = [MemberSpec::new("lost", setup.root.join("lost"))];
     let cluster = LocalCluster::start(&setup.binary, &members, &ClusterOptions::default()).await?;
     let endpoint = cluster.endpoints().into_iter().next().context("the cluster has no endpoint")?;
@@ -82,45 +96,55 @@ async fn start_one(setup: &Setup) -> Result<((LocalCluster, String), String)> {
     Ok(((cluster, endpoint), outcome))
 }
 
-/// Puts all objects, then deletes and updates some, so that there is history.
-async fn write(endpoint: &str, count: u32) -> Result<(Contents, String)> {
-    const PER_TXN: u32 = 100;
+/// Writes `count` objects, then updates and deletes some of them to create a revision history.
+async fn write_objects(endpoint: &str, count: u32) -> Result<(KeyspaceSummary, String)> {
+    const KEYS_PER_TXN: u32 = 100;
+
     let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
     let writer = client.writer();
-    for first in (0..count).step_by(PER_TXN as usize) {
-        let last = first.saturating_add(PER_TXN).min(count);
-        writer.txn_put((first..last).map(object), 0).await?;
+    for first in (0..count).step_by(KEYS_PER_TXN as usize) {
+        let last = first.saturating_add(KEYS_PER_TXN).min(count);
+        writer.txn_put((first..last).map(generate_object), 0).await?;
     }
+
     let lease = writer.lease_grant(3600).await?;
-    for n in 0..50 {
-        writer.put(object(n).0, "updated", lease).await?;
-        writer.delete_range(object(n + 50).0, "").await?;
+    for index in 0..50 {
+        writer.put(generate_object(index).0, "updated", lease).await?;
+        writer.delete_range(generate_object(index + 50).0, "").await?;
     }
-    let holds = ask(&client, None).await?;
+
+    let summary = query_summary(&client, None).await?;
     Ok((
-        holds,
-        format!("revision {}, {} live keys, HashKV {}", holds.revision, holds.keys, holds.hash),
+        summary,
+        format!(
+            "revision {}, {} live keys, HashKV {}",
+            summary.revision, summary.keys, summary.hash
+        ),
     ))
 }
 
-async fn ask(client: &Client, at: Option<Revision>) -> Result<Contents> {
-    let revision = match at {
+/// Queries the key count and HashKV at `revision`, or at the current revision for `None`.
+async fn query_summary(client: &Client, revision: Option<Revision>) -> Result<KeyspaceSummary> {
+    let revision = match revision {
         Some(revision) => revision,
         None => client.current_revision().await?,
     };
-    let everything = RangeRequest {
+
+    let count_all_keys = RangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
         revision: revision.0,
         count_only: true,
         ..RangeRequest::default()
     };
-    let keys = client.range(everything).await?.count;
+
+    let keys = client.range(count_all_keys).await?.count;
     let hash = client.hash_kv(Some(revision)).await?.hash;
-    Ok(Contents { revision, hash, keys })
+    Ok(KeyspaceSummary { revision, hash, keys })
 }
 
-async fn prepare(setup: &Setup) -> Result<((Repository, Identities), String)> {
+/// Generates a key pair and creates a repository that is encrypted to it.
+async fn create_repository(setup: &DemoSetup) -> Result<((Repository, Identities), String)> {
     let pair = keys::generate();
     let info = context::new_repository(vec![pair.recipient.clone()], false)?;
     let location = Location::directory(setup.root.join("repository"));
@@ -132,7 +156,7 @@ async fn prepare(setup: &Setup) -> Result<((Repository, Identities), String)> {
     ))
 }
 
-async fn save(repository: &Repository, endpoint: &str) -> Result<(Manifest, String)> {
+async fn save_snapshot(repository: &Repository, endpoint: &str) -> Result<(Manifest, String)> {
     let request = SaveRequest {
         cluster: ClusterName::default(),
         endpoints: vec![ConnectOptions::new(endpoint)],
@@ -147,8 +171,9 @@ async fn save(repository: &Repository, endpoint: &str) -> Result<(Manifest, Stri
         pace: None,
         agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
     };
-    let saved = capture::save(repository, request, &context::now, &hidden(), &Always).await?;
+    let saved = capture::save(repository, request, &context::now, &no_progress(), &Always).await?;
     let saved = saved.into_iter().next().context("no snapshot was saved")?;
+
     let image = &saved.manifest.image;
     let outcome = format!(
         "{} stored as {}",
@@ -158,11 +183,12 @@ async fn save(repository: &Repository, endpoint: &str) -> Result<(Manifest, Stri
     Ok((saved.manifest, outcome))
 }
 
-fn hidden() -> Arc<dyn Progress> {
+fn no_progress() -> Arc<dyn Progress> {
     Arc::new(Hidden)
 }
 
-async fn check(
+/// Verifies the checksums and the database structure of the stored snapshot.
+async fn verify_snapshot(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
@@ -171,52 +197,60 @@ async fn check(
     let image = repository.open_image(&manifest.image, identities).await?;
     let random = image.random();
     let findings = context::blocking(move || check::structure(random, &Hidden)).await??.findings;
+
     if !findings.is_empty() {
-        let what = format!("the snapshot is damaged: {findings:?}");
-        return Err(Failure::message(what));
+        let message = format!("the snapshot is damaged: {findings:?}");
+        return Err(Failure::message(message));
     }
     Ok(((), "checksums match, database structure is intact".to_owned()))
 }
 
-async fn lose(setup: &Setup, cluster: LocalCluster) -> Result<((), String)> {
+/// Stops the original cluster and deletes its data directory.
+async fn destroy_cluster(setup: &DemoSetup, cluster: LocalCluster) -> Result<((), String)> {
     cluster.stop().await?;
     std::fs::remove_dir_all(setup.root.join("lost"))?;
     Ok(((), "only the repository is left".to_owned()))
 }
 
-async fn restore(
-    setup: &Setup,
+/// Restores the snapshot into the data directories of three members with the peer URLs `urls`.
+async fn restore_cluster(
+    setup: &DemoSetup,
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
     urls: &[String],
 ) -> Result<(RestoreReceipt, String)> {
     let opened = operation::open_image(repository, manifest, identities).await?;
-    let pairs: Vec<_> =
-        MEMBERS.iter().zip(urls).map(|(name, url)| format!("{name}={url}")).collect();
-    let mut wanted = RestoreOptions::new(
+    let peers: Vec<_> =
+        MEMBER_NAMES.iter().zip(urls).map(|(name, url)| format!("{name}={url}")).collect();
+
+    let mut options = RestoreOptions::new(
         format!("etcdr restore {}", manifest.id),
-        InitialCluster::parse(&pairs.join(","))?,
+        InitialCluster::parse(&peers.join(","))?,
         format!("etcdr-demo-{}", context::random_hex::<8>()?),
-        MEMBERS.iter().map(|name| target(&setup.root, name)).collect(),
+        MEMBER_NAMES.iter().map(|name| restore_target(&setup.root, name)).collect(),
         context::now(),
     );
-    // Left where it was, to compare the hash. In an incident leave the default: it raises the
-    // revision.
-    wanted.bump = Bump::None;
-    let planned = opened.plan(wanted)?;
-    let never = StopFlag::default();
-    let receipt = planned.carry_out(Arc::new(context::now), hidden(), &never).await?;
+    // The revision is not bumped, so that the hashes can be compared. In a real recovery, keep the
+    // default, which bumps it.
+    options.bump = Bump::None;
+
+    let planned = opened.plan(options)?;
+    let never_raised = StopFlag::default();
+    let receipt = planned.carry_out(Arc::new(context::now), no_progress(), &never_raised).await?;
     let outcome = format!("new cluster ID {}", receipt.plan.cluster_id);
     Ok((receipt, outcome))
 }
 
-fn target(root: &Path, name: &str) -> Target {
+fn restore_target(root: &Path, name: &str) -> Target {
     Target { name: name.to_owned(), data_dir: root.join(name), wal_dir: None, advertise: None }
 }
 
-async fn start_three(setup: &Setup, urls: &[String]) -> Result<(LocalCluster, String)> {
-    let members: Vec<_> = MEMBERS
+async fn start_restored_cluster(
+    setup: &DemoSetup,
+    urls: &[String],
+) -> Result<(LocalCluster, String)> {
+    let members: Vec<_> = MEMBER_NAMES
         .iter()
         .zip(urls)
         .map(|(name, url)| {
@@ -229,35 +263,40 @@ async fn start_three(setup: &Setup, urls: &[String]) -> Result<(LocalCluster, St
     Ok((cluster, "three voting members, leader elected".to_owned()))
 }
 
-async fn compare(
+/// Checks that the receipt and every restored member match the `original` cluster.
+async fn compare_with_original(
     cluster: &LocalCluster,
-    before: Contents,
+    original: KeyspaceSummary,
     receipt: &RestoreReceipt,
 ) -> Result<(bool, String)> {
-    let mut identical = receipt.hash_kv.hash == before.hash;
-    for index in 0..MEMBERS.len() {
+    let mut identical = receipt.hash_kv.hash == original.hash;
+    for index in 0..MEMBER_NAMES.len() {
         let client = cluster.client(index).await?;
-        identical &= ask(&client, Some(before.revision)).await? == before;
-        identical &= client.member_list(true).await?.len() == MEMBERS.len();
+        identical &= query_summary(&client, Some(original.revision)).await? == original;
+        identical &= client.member_list(true).await?.len() == MEMBER_NAMES.len();
     }
     let outcome = format!(
         "revision {}, {} live keys, HashKV {}: {}",
-        before.revision,
-        before.keys,
-        before.hash,
+        original.revision,
+        original.keys,
+        original.hash,
         if identical { "identical on all three" } else { "DIFFERENT" }
     );
     Ok((identical, outcome))
 }
 
-async fn accept_write(cluster: &LocalCluster, before: Revision) -> Result<((), String)> {
+/// Checks that the restored cluster accepts a write and assigns it a higher revision.
+async fn check_write_succeeds(
+    cluster: &LocalCluster,
+    original_revision: Revision,
+) -> Result<((), String)> {
     let revision = cluster.client(0).await?.writer().put("/etcdr/demo", "alive", 0).await?;
-    if revision <= before {
-        let what = format!(
+    if revision <= original_revision {
+        let message = format!(
             "the write was assigned revision {revision}, but its revision should be \
-             higher than {before}"
+             higher than {original_revision}"
         );
-        return Err(Failure::message(what));
+        return Err(Failure::message(message));
     }
     Ok(((), format!("revision {revision}")))
 }

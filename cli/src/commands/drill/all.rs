@@ -1,4 +1,4 @@
-//! `etcdr drill --all-clusters`: one drill after the other.
+//! `etcdr drill --all-clusters`: runs a drill for each cluster in turn.
 
 use etcdr_operations::drill::{self, Caller, DrillRequest};
 use etcdr_operations::stop::StopFlag;
@@ -14,17 +14,21 @@ use crate::options::Global;
 use crate::shard::Outcomes;
 use crate::{context, exit, output, prose};
 
+/// Runs a drill for each selected cluster, and returns the most severe exit code.
 pub(super) async fn run(args: &Args, global: &Global, stop: &StopFlag) -> Result<ExitCode> {
     let files = Files::open(global).await?;
     let clusters = args.clusters.list(global, files.as_ref()).await?;
-    let (mut drills, mut outcomes) = (Vec::new(), Outcomes::default());
+
+    let mut drills = Vec::new();
+    let mut outcomes = Outcomes::default();
     if clusters.is_empty() && args.clusters.shard.is_none() {
-        // Nothing was proven.
+        // A repository without clusters is not a success, because no backup was tested.
         outcomes.codes.push(ExitCode::NotCovered);
     }
+
     for cluster in clusters {
-        let request = DrillRequest { cluster: cluster.clone(), ..args.request(global) };
-        match one(args, global, &request, &args.caller(global, stop)?).await {
+        let request = DrillRequest { cluster: cluster.clone(), ..args.build_request(global) };
+        match drill_cluster(args, global, &request, &args.build_caller(global, stop)?).await {
             Ok((report, code)) => {
                 drills.push(report);
                 outcomes.codes.push(code);
@@ -32,24 +36,30 @@ pub(super) async fn run(args: &Args, global: &Global, stop: &StopFlag) -> Result
             Err(error) => outcomes.fail(cluster, error)?,
         }
     }
+
     let code = outcomes.code();
-    output::print(global.output, DrillSet { drills, failures: outcomes.failures }, human)?;
+    output::print(global.output, DrillSet { drills, failures: outcomes.failures }, render_text)?;
     Ok(code)
 }
 
-async fn one(
+/// Runs the drill of one cluster. With `--shard`, returns a recent report instead if it covers the
+/// request.
+async fn drill_cluster(
     args: &Args,
     global: &Global,
     request: &DrillRequest,
     caller: &Caller,
 ) -> Result<(DrillReport, ExitCode)> {
-    let (settings, cluster) = (&global.settings, &request.cluster);
+    let settings = &global.settings;
+    let cluster = &request.cluster;
+
     if args.clusters.shard.is_some() {
-        let (repository, now) = (settings.open_reports_or_empty().await?, context::now());
+        let repository = settings.open_reports_or_empty().await?;
+        let now = context::now();
         let last = drill_reports::of_cluster(settings, &repository, cluster, 1, now).await?.newest;
-        let counts =
+        let is_reusable =
             |last: &DrillReport| args.repeat.counts(last.ended_at) && request.is_covered_by(last);
-        if let Some(last) = last.filter(counts) {
+        if let Some(last) = last.filter(is_reusable) {
             if !global.quiet {
                 output::say(format!("{cluster}: skipped, reusing the recent drill {}", last.drill));
             }
@@ -57,6 +67,7 @@ async fn one(
             return Ok((last, code));
         }
     }
+
     let drilled = drill::run(settings, request, caller).await?;
     for notice in drilled.notices() {
         output::notice(&notice.prefixed(format!("{cluster}: ")));
@@ -64,13 +75,14 @@ async fn one(
     if let Some(next) = &drilled.next {
         output::say(format!(" next: {cluster}: {}", exit::capital(next)));
     }
-    Ok((args.report.conclude(global, drilled.report).await, drilled.code))
+    Ok((args.report.store_and_notify(global, drilled.report).await, drilled.code))
 }
 
-fn human(set: &DrillSet) -> String {
+/// Renders the summary of each drill, followed by the number of clusters that passed.
+fn render_text(set: &DrillSet) -> String {
     let lines = set.drills.iter().map(|report| prose::hanging(&report.summary, 2));
-    let proven = set.drills.iter().filter(|report| report.verdict.is_proven()).count();
+    let passed = set.drills.iter().filter(|report| report.verdict.is_proven()).count();
     let clusters = counted(set.drills.len() + set.failures.len(), "cluster");
-    let total = format!("{proven} of {clusters} passed");
+    let total = format!("{passed} of {clusters} passed");
     lines.chain([total]).collect::<Vec<_>>().join("\n")
 }

@@ -1,4 +1,4 @@
-//! What is done with the report of a drill: kept, written as a page or for a CI, and shown again.
+//! Stores drill reports, exports them as HTML or JUnit XML, and prints earlier reports.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ use crate::options::Global;
 use crate::short_ids::ShortIds;
 use crate::{context, files, junit, output};
 
-/// What becomes of the report.
+/// The flags that control how the drill report is stored and exported.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Report")]
 pub(super) struct ReportFlags {
@@ -49,16 +49,22 @@ pub(super) struct ReportFlags {
 }
 
 impl ReportFlags {
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.path("--signing-key", "drills.signing_key", self.signing_key.as_deref());
+    /// Adds the flags that override settings in the configuration file.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.path("--signing-key", "drills.signing_key", self.signing_key.as_deref());
     }
 
-    /// Keeps the report of a drill that is over, and tells whoever is to be told. What fails here
-    /// changes no verdict.
-    pub(super) async fn conclude(&self, global: &Global, report: DrillReport) -> DrillReport {
+    /// Stores the report of a finished drill and calls the webhook, unless `--no-report` is set. A
+    /// failure to do either does not change the verdict.
+    pub(super) async fn store_and_notify(
+        &self,
+        global: &Global,
+        report: DrillReport,
+    ) -> DrillReport {
         if self.no_report {
             return report;
         }
+
         let repository = match global.open_reports().await {
             Ok(repository) => repository,
             Err(error) => {
@@ -69,6 +75,7 @@ impl ReportFlags {
                 return report;
             }
         };
+
         let random = || context::random().map_or(0, u32::from_le_bytes);
         let settings = &global.settings;
         let concluded = drill_reports::conclude(settings, &repository, report, &random).await;
@@ -76,63 +83,68 @@ impl ReportFlags {
         concluded.report
     }
 
-    /// Writes the files that were asked for.
-    pub(super) async fn write(&self, global: &Global, report: &DrillReport) -> Result<()> {
+    /// Writes the files requested by `--junit` and `--html`.
+    pub(super) async fn write_files(&self, global: &Global, report: &DrillReport) -> Result<()> {
         if let Some(file) = &self.junit {
-            put(file, &junit::document(report)?)?;
+            write_file(file, &junit::document(report)?)?;
         }
         if let Some(file) = &self.html {
-            // The page is worth having without those before it.
-            let history = kept(global, &report.cluster).await.unwrap_or_default().history;
+            // The page is still useful if the drill history cannot be loaded.
+            let history = load_drills(global, &report.cluster).await.unwrap_or_default().history;
             let page = pages::render_drill(report, &history, context::now());
-            put(file, page.as_bytes())?;
+            write_file(file, page.as_bytes())?;
         }
         Ok(())
     }
 
-    /// Shows the newest report that is to be believed.
+    /// Prints the latest trusted drill report, and returns the exit code for its verdict.
     pub(super) async fn show_last(&self, global: &Global) -> Result<ExitCode> {
-        let KeptDrills { newest, history } = kept(global, &files::cluster(global).await?).await?;
-        warn(&history);
-        let newest = newest.ok_or_else(|| none(&global.cluster.to_string()))?;
-        self.write(global, &newest).await?;
+        let KeptDrills { newest, history } =
+            load_drills(global, &files::cluster(global).await?).await?;
+        warn_about_untrusted_reports(&history);
+        let newest = newest.ok_or_else(|| no_report_error(&global.cluster.to_string()))?;
+
+        self.write_files(global, &newest).await?;
         let code = exit_code::of_drill(newest.verdict);
-        output::print(global.output, newest, show::human)?;
+        output::print(global.output, newest, show::render_report)?;
         Ok(code)
     }
 }
 
-/// Lists the drills of the cluster.
-pub(super) async fn list(global: &Global) -> Result<ExitCode> {
-    let history = kept(global, &files::cluster(global).await?).await?.history;
-    warn(&history);
-    output::print(global.output, history, human)?;
+/// Prints the drill history of the cluster.
+pub(super) async fn print_history(global: &Global) -> Result<ExitCode> {
+    let history = load_drills(global, &files::cluster(global).await?).await?.history;
+    warn_about_untrusted_reports(&history);
+    output::print(global.output, history, render_history)?;
     Ok(ExitCode::Done)
 }
 
-async fn kept(global: &Global, cluster: &ClusterName) -> Result<KeptDrills> {
+/// Loads the drill history of `cluster` and its latest trusted report.
+async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<KeptDrills> {
     let repository = global.open_reports().await?;
-    let (settings, now) = (&global.settings, context::now());
-    let most = drill_reports::MOST;
-    Ok(drill_reports::of_cluster(settings, &repository, cluster, most, now).await?)
+    let now = context::now();
+    let max_reports = drill_reports::MOST;
+    Ok(drill_reports::of_cluster(&global.settings, &repository, cluster, max_reports, now).await?)
 }
 
-fn put(file: &Path, bytes: &[u8]) -> Result<()> {
+/// Atomically replaces `file`, and prints its path to stderr.
+fn write_file(file: &Path, bytes: &[u8]) -> Result<()> {
     outfile::replace(file, bytes)?;
     output::say(format!("wrote {}", file.display()));
     Ok(())
 }
 
-fn warn(history: &DrillHistory) {
-    for one in &history.doubtful {
-        output::notice(
-            &NoticeKind::DrillReportUntrusted
-                .with(format!("the report of drill {} is not trusted: {}", one.drill, one.reason)),
-        );
+/// Prints a warning for each untrusted report in `history`.
+fn warn_about_untrusted_reports(history: &DrillHistory) {
+    for untrusted in &history.doubtful {
+        output::notice(&NoticeKind::DrillReportUntrusted.with(format!(
+            "the report of drill {} is not trusted: {}",
+            untrusted.drill, untrusted.reason
+        )));
     }
 }
 
-fn none(cluster: &str) -> CliError {
+fn no_report_error(cluster: &str) -> CliError {
     CliError {
         what: format!("no trusted drill report found for cluster {cluster}"),
         safe: "Nothing was changed.".into(),
@@ -141,13 +153,15 @@ fn none(cluster: &str) -> CliError {
     }
 }
 
-fn human(history: &DrillHistory) -> String {
+/// Renders the drill history as a table.
+fn render_history(history: &DrillHistory) -> String {
     if history.drills.is_empty() {
         return "no drills found".to_owned();
     }
-    let proven = history.drills.iter().filter_map(|one| one.proven.as_ref());
+    let proven = history.drills.iter().filter_map(|drill| drill.proven.as_ref());
     let ids = ShortIds::of(proven.map(|proven| &proven.snapshot.id));
-    let rows: Vec<_> = history.drills.iter().map(|one| row(one, &ids)).collect();
+    let rows: Vec<_> = history.drills.iter().map(|drill| history_row(drill, &ids)).collect();
+
     let columns =
         [("STARTED", 0), ("RESULT", 0), ("RECOVERY TIME", 0), ("SNAPSHOT", 3), ("RUN BY", 4)];
     let mut text = output::table(columns, &rows);
@@ -157,19 +171,19 @@ fn human(history: &DrillHistory) -> String {
     text
 }
 
-fn row(one: &DrillSummary, ids: &ShortIds) -> [String; 5] {
-    let result = match one.verdict {
+fn history_row(drill: &DrillSummary, ids: &ShortIds) -> [String; 5] {
+    let result = match drill.verdict {
         DrillVerdict::Proven => "passed",
         DrillVerdict::ProvenWithWarnings => "passed with warnings",
         DrillVerdict::NotCarriedOut => "could not run",
         DrillVerdict::BackupBad => "BAD BACKUP",
     };
-    let proven = one.proven.as_ref();
+    let proven = drill.proven.as_ref();
     [
-        moment(one.started_at),
+        moment(drill.started_at),
         result.to_owned(),
         proven.map_or("-".to_owned(), |proven| seconds(proven.rto_seconds)),
         proven.map_or("-".to_owned(), |proven| ids.shown(&proven.snapshot.id)),
-        one.by.clone().unwrap_or_else(|| "command line".to_owned()),
+        drill.by.clone().unwrap_or_else(|| "command line".to_owned()),
     ]
 }

@@ -1,4 +1,4 @@
-//! A drill for people.
+//! Renders drill results as text.
 
 use std::path::Path;
 
@@ -11,72 +11,76 @@ use etcdr_schemas::report::{
 
 use crate::{details, output, prose};
 
-/// The verdict first, then each scenario.
-pub(super) fn human(report: &DrillReport) -> String {
+/// Renders the verdict of a drill, followed by the details of each scenario.
+pub(super) fn render_report(report: &DrillReport) -> String {
     let mut lines = vec![prose::hanging(&report.summary, 2)];
     for run in &report.scenarios {
         lines.push(String::new());
-        lines.extend(scenario(run));
+        lines.extend(render_scenario(run));
     }
     lines.join("\n")
 }
 
-fn scenario(run: &DrillRun) -> Vec<String> {
-    let fact = |name: &str, value: &str| prose::hanging(&format!("{name:<21}{value}"), 21);
+/// Renders the inputs, measurements and checks of one scenario.
+fn render_scenario(run: &DrillRun) -> Vec<String> {
+    let labeled_line = |name: &str, value: &str| prose::hanging(&format!("{name:<21}{value}"), 21);
     let etcd = run.etcd_version.as_deref().unwrap_or("not started");
-    let name = format!("{}, {}, etcd {etcd}", name(run), counted(run.members, "member"));
-    let mut lines = vec![fact("scenario", &name)];
+    let name = format!("{}, {}, etcd {etcd}", scenario_name(run), counted(run.members, "member"));
+    let mut lines = vec![labeled_line("scenario", &name)];
+
     if let Some(snapshot) = &run.snapshot {
         let size = output::bytes(snapshot.db_size);
         match &snapshot.moment {
             Some(moment) => {
                 let text = format!("{moment}, revision {}, {size}", snapshot.revision);
-                lines.push(fact("recovery point", &text));
-                lines.push(fact("based on", &format!("snapshot {}", snapshot.id)));
+                lines.push(labeled_line("recovery point", &text));
+                lines.push(labeled_line("based on", &format!("snapshot {}", snapshot.id)));
             }
             None => {
                 let name = snapshot.file.clone().unwrap_or_else(|| snapshot.id.to_string());
-                lines.push(fact("snapshot", &format!("{name}, {size}")));
+                lines.push(labeled_line("snapshot", &format!("{name}, {size}")));
             }
         }
     }
+
     if let Some(rto) = run.rto_seconds {
         let steps = run.steps.iter().filter(|step| step.step <= DrillStage::Healthy);
-        let steps: Vec<_> = steps.map(step).collect();
+        let steps: Vec<_> = steps.map(format_step).collect();
         let steps =
             if details::are_shown() { format!(": {}", steps.join(", ")) } else { String::new() };
-        lines.push(fact("recovery time", &format!("{rto:.1} s{steps}")));
+        lines.push(labeled_line("recovery time", &format!("{rto:.1} s{steps}")));
     }
-    if let Some(lost) = run.rpo.map(|rpo| {
-        let age = rpo.age_seconds.map(time);
+    if let Some(rpo) = run.rpo {
+        let age = rpo.age_seconds.map(format_duration);
         let revisions = rpo.revisions_behind.map(|behind| counted(behind, "revision"));
-        age.into_iter().chain(revisions).collect::<Vec<_>>().join(", ")
-    }) && !lost.is_empty()
-    {
-        lines.push(fact("potential data loss", &lost));
+        let loss = age.into_iter().chain(revisions).collect::<Vec<_>>().join(", ");
+        if !loss.is_empty() {
+            lines.push(labeled_line("potential data loss", &loss));
+        }
     }
-    lines.extend(run.commands.iter().map(|command| fact("command", command)));
+    lines.extend(run.commands.iter().map(|command| labeled_line("command", command)));
 
     let is_listed =
         |check: &&DrillCheck| details::are_shown() || check.outcome != DrillOutcome::Passed;
     let listed: Vec<_> = run.checks.iter().filter(is_listed).collect();
     let hidden = run.checks.len() - listed.len();
     if hidden > 0 {
-        lines.push(fact("checks", &format!("{hidden} passed; add --wide to list them")));
+        lines.push(labeled_line("checks", &format!("{hidden} passed; add --wide to list them")));
     }
     if !listed.is_empty() {
-        lines.push(table(&listed));
+        lines.push(render_checks(&listed));
     }
     lines
 }
 
-/// As it is typed.
-fn name(run: &DrillRun) -> String {
+/// Returns the name of the scenario, as it is passed to `--scenario`.
+fn scenario_name(run: &DrillRun) -> String {
     let name = serde_json::to_value(run.scenario).ok();
     name.and_then(|name| Some(name.as_str()?.to_owned())).unwrap_or_default()
 }
 
-fn step(step: &DrillStep) -> String {
+/// Formats the name of a step and its duration in seconds.
+fn format_step(step: &DrillStep) -> String {
     let name = match step.step {
         DrillStage::List => "list",
         DrillStage::Fetch => "fetch",
@@ -89,7 +93,8 @@ fn step(step: &DrillStep) -> String {
     format!("{name} {:.1}", step.seconds)
 }
 
-fn time(seconds: u64) -> String {
+/// Formats a duration in whole seconds, minutes, hours or days, depending on its length.
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -98,7 +103,7 @@ fn time(seconds: u64) -> String {
     }
 }
 
-fn table(checks: &[&DrillCheck]) -> String {
+fn render_checks(checks: &[&DrillCheck]) -> String {
     let row = |check: &DrillCheck| {
         let outcome = match check.outcome {
             DrillOutcome::Passed => "ok",
@@ -106,7 +111,7 @@ fn table(checks: &[&DrillCheck]) -> String {
             DrillOutcome::Failed => "FAILED",
             DrillOutcome::Unchecked => "not checked",
         };
-        // What passed needs no second number.
+        // For a check that passed, the expected value would be redundant.
         let text = match check.outcome {
             DrillOutcome::Passed => check.found.clone(),
             _ if check.is_skipped() => check.note.clone().unwrap_or_default(),
@@ -119,29 +124,30 @@ fn table(checks: &[&DrillCheck]) -> String {
     output::table([("CHECK", 0), ("RESULT", 0), ("DETAILS", 0)], &rows)
 }
 
-/// Defect, the check that must find it, and whether it did.
-pub(super) fn defects(report: &DrillDefects) -> String {
+/// Renders a table of the injected defects, with the check that must detect each one and the
+/// result.
+pub(super) fn render_defects(report: &DrillDefects) -> String {
     let row = |defect: &PlantedDefect| {
         let outcome = match defect.outcome {
             DefectOutcome::Found => "detected",
             DefectOutcome::Missed => "MISSED",
             DefectOutcome::NotApplicable => "not applicable",
         };
-        let said = defect.said.split_whitespace().collect::<Vec<_>>().join(" ");
-        [defect.name.clone(), defect.check.clone(), outcome.to_owned(), said]
+        let details = defect.said.split_whitespace().collect::<Vec<_>>().join(" ");
+        [defect.name.clone(), defect.check.clone(), outcome.to_owned(), details]
     };
     let rows: Vec<_> = report.defects.iter().map(row).collect();
     output::table([("DEFECT", 0), ("CHECK", 0), ("RESULT", 0), ("DETAILS", 1)], &rows)
 }
 
-/// How to start and ask what was kept.
-pub(super) fn how_to_look(place: &Path) {
-    let dir = quote(&place.display().to_string());
-    output::say(format!("sandbox kept in {}", place.display()));
+/// Prints instructions for starting and querying the sandbox that `--keep` preserved.
+pub(super) fn print_sandbox_instructions(sandbox: &Path) {
+    let dir = quote(&sandbox.display().to_string());
+    output::say(format!("sandbox kept in {}", sandbox.display()));
     output::say(format!("    cd {dir} && sh start.sh   # runs the members until Ctrl-C"));
     output::say(format!(
         "    etcdctl --endpoints unix://{}/a:2379 get --prefix /",
-        place.display()
+        sandbox.display()
     ));
     output::say("    # if authentication is enabled, add --user root:drill");
     output::say("    etcdr drill --clean   # removes the sandbox");
