@@ -1,4 +1,4 @@
-//! `etcdr help COMMAND…`: the help of a command, as its flag --help prints it.
+//! `etcdr help COMMAND…`: prints the same text as a command's `--help` flag.
 
 use std::ffi::OsString;
 
@@ -20,12 +20,13 @@ pub(super) struct Args {
 }
 
 impl Args {
-    /// What is printed is an error to clap, and reported as one: with the exit code 0, or 2 where
-    /// there is no such command.
+    /// Runs the command with `--help`. clap returns the help text as an error, which is then
+    /// reported with exit code 0, or with exit code 2 if the command does not exist.
     pub(super) fn run(self) -> Result<ExitCode> {
         let words = [vec!["etcdr".into()], self.words, vec!["--help".into()]].concat();
         let grammar = super::grammar(Detail::Full);
         let grammar = if self.all { front(grammar, true) } else { grammar };
+
         grammar.try_get_matches_from(words).map_err(Failure::other)?;
         Ok(ExitCode::Done)
     }

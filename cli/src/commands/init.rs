@@ -1,4 +1,4 @@
-//! `etcdr init`: makes a repository.
+//! `etcdr init`: creates a repository.
 
 use std::path::PathBuf;
 
@@ -16,13 +16,13 @@ use crate::layers::Layers;
 use crate::options::Global;
 use crate::{context, output};
 
-/// What a store without conditional writes means.
-const SINGLE_WRITER: &str = "the storage backend does not support conditional writes \
+/// The warning for a storage backend that does not support conditional writes.
+const SINGLE_WRITER_WARNING: &str = "the storage backend does not support conditional writes \
     (If-None-Match, or hard links on a file system). Make sure that only one agent or job writes \
     to this repository at a time.";
 
-/// What an operator's key means that has not signed.
-fn unsigned_advice() -> Message {
+/// Returns the warning for a recipient list that is not signed with the configured operator key.
+fn unsigned_recipients_warning() -> Message {
     message![
         "repository.operator_key is set, but the recipient list is not signed with that key, so \
          other hosts will not trust it. To sign it, run ",
@@ -56,19 +56,21 @@ pub(super) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.list("--recipient", "repository.recipients", &self.recipient);
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.list("--recipient", "repository.recipients", &self.recipient);
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
-    /// Recipients of the environment or of the file give way to the flag; typed ones contradict it.
-    pub(super) fn refuse_contradiction(&self, typed: &ArgMatches) -> Result<(), CliError> {
-        let init = typed.subcommand_matches("init");
+    /// Rejects `--no-encryption` together with `--recipient` on the command line. Recipients from
+    /// the environment or the configuration file are ignored instead.
+    pub(super) fn refuse_contradiction(&self, matches: &ArgMatches) -> Result<(), CliError> {
+        let init = matches.subcommand_matches("init");
         let source = init.and_then(|init| init.value_source("recipient"));
         if !self.no_encryption || source != Some(ValueSource::CommandLine) {
             return Ok(());
         }
+
         let what = "--no-encryption cannot be used with --recipient";
         Err(CliError::usage(what, "Remove one of the two flags."))
     }
@@ -76,29 +78,34 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let recipients = &global.settings.config.repository.recipients;
         if recipients.is_empty() && !self.no_encryption {
-            return Err(no_recipient().into());
+            return Err(no_recipient_error().into());
         }
+
         let recipients = if self.no_encryption {
             Vec::new()
         } else {
             Recipients::parse_or_read(recipients)?.texts().to_vec()
         };
         let info = context::new_repository(recipients, self.no_encryption)?;
-        let (settings, now) = (&global.settings, context::now());
-        // Read before anything is made.
+        let settings = &global.settings;
+        let now = context::now();
+
+        // Read the signing key first, so that nothing is created if it is unusable.
         let signing_key = settings.signing_key()?;
-        let by_operator = trust::check_operator(settings, signing_key.as_ref());
-        let unsigned = matches!(by_operator, Err(Error::NotOperator));
-        if !unsigned {
-            by_operator?;
+        let operator_check = trust::check_operator(settings, signing_key.as_ref());
+        let lacks_operator_key = matches!(operator_check, Err(Error::NotOperator));
+        if !lacks_operator_key {
+            operator_check?;
         }
-        let signing_key = signing_key.filter(|_| !unsigned);
-        let made = Repository::init(&global.location()?, &settings.store_options()?, info).await;
-        if let Err(RepositoryError::AlreadyRepository { .. }) = made {
-            // Where that is another one of the configuration, it is no use as it is.
+        let signing_key = signing_key.filter(|_| !lacks_operator_key);
+
+        let created = Repository::init(&global.location()?, &settings.store_options()?, info).await;
+        if let Err(RepositoryError::AlreadyRepository { .. }) = created {
+            // Prefer the more specific error if this is an alias of another configured repository.
             global.open_distinct().await?;
         }
-        let repository = made?;
+        let repository = created?;
+
         if let Some(key) = &signing_key {
             let signed = repository.sign_info(key, now).await;
             signed.context(
@@ -112,6 +119,7 @@ impl Args {
                     .with(format!("cannot record the recipients in the local state: {error}")),
             );
         }
+
         let info = repository.info();
         let report = InitReport {
             repository: repository.location().to_string(),
@@ -119,26 +127,28 @@ impl Args {
             recipients: info.recipients.clone(),
             conditional_writes: info.conditional_writes,
         };
+
         let mut warnings = Vec::new();
-        if unsigned {
-            warnings.push(NoticeKind::InitUnsigned.with(unsigned_advice()));
+        if lacks_operator_key {
+            warnings.push(NoticeKind::InitUnsigned.with(unsigned_recipients_warning()));
         }
         if repository.write_condition() == WriteCondition::NotKept {
-            warnings.push(NoticeKind::StoreUnconditional.with(SINGLE_WRITER));
+            warnings.push(NoticeKind::StoreUnconditional.with(SINGLE_WRITER_WARNING));
         }
-        if let Some(other) = alias::enclosing(settings, settings.config.repository.called()).await {
+        if let Some(outer) = alias::enclosing(settings, settings.config.repository.called()).await {
             warnings.push(NoticeKind::InitNested.with(format!(
-                "the new repository is inside repository {other}, so both would be lost together. \
+                "the new repository is inside repository {outer}, so both would be lost together. \
                  Keep replicas on another disk or in another bucket."
             )));
         }
-        output::print(global.output, report, human)?;
+
+        output::print(global.output, report, render_text)?;
         warnings.iter().for_each(output::notice);
         Ok(if warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings })
     }
 }
 
-fn human(report: &InitReport) -> String {
+fn render_text(report: &InitReport) -> String {
     let encryption = match report.recipients.as_slice() {
         [] => "snapshots will not be encrypted".to_owned(),
         recipients => format!("snapshots will be encrypted to {}", recipients.join(", ")),
@@ -146,7 +156,7 @@ fn human(report: &InitReport) -> String {
     format!("created repository {} at {}\n{encryption}", report.repository_id, report.repository)
 }
 
-fn no_recipient() -> CliError {
+fn no_recipient_error() -> CliError {
     CliError::usage(
         "no encryption recipient specified",
         message![

@@ -1,4 +1,4 @@
-//! `etcdr inspect`: decides whether the target is a directory, a file or a snapshot, and shows it.
+//! `etcdr inspect`: examines a data directory, a snapshot file or a stored snapshot.
 
 use std::path::PathBuf;
 
@@ -17,10 +17,10 @@ use crate::{output, resolve};
 
 mod render;
 
-/// Segments of a prefix, unless said otherwise.
-const PREFIX_DEPTH: u32 = 2;
-/// Prefixes that are listed, unless said otherwise.
-const TOP: u16 = 10;
+/// The default number of path segments by which keys are grouped.
+const DEFAULT_PREFIX_DEPTH: u32 = 2;
+/// The default number of prefixes to list.
+const DEFAULT_TOP_PREFIXES: u16 = 10;
 
 /// Examine a snapshot or data directory, even if it is corrupt
 ///
@@ -53,7 +53,7 @@ pub(super) struct Args {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = PREFIX_DEPTH,
+        default_value_t = DEFAULT_PREFIX_DEPTH,
         value_parser = clap::value_parser!(u32).range(1..=16)
     )]
     prefix_depth: u32,
@@ -62,7 +62,7 @@ pub(super) struct Args {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = TOP,
+        default_value_t = DEFAULT_TOP_PREFIXES,
         value_parser = clap::value_parser!(u16).range(1..=1000)
     )]
     top: u16,
@@ -72,14 +72,21 @@ pub(super) struct Args {
 }
 
 impl Args {
-    /// Looks with the defaults of all flags.
-    pub(super) fn of(target: PathBuf) -> Self {
+    /// Returns the arguments to inspect `target` with the default value of every flag.
+    pub(super) fn with_defaults(target: PathBuf) -> Self {
         let moment = MomentFlags::default();
-        Self { target, meta: None, wal_dir: None, prefix_depth: PREFIX_DEPTH, top: TOP, moment }
+        Self {
+            target,
+            meta: None,
+            wal_dir: None,
+            prefix_depth: DEFAULT_PREFIX_DEPTH,
+            top: DEFAULT_TOP_PREFIXES,
+            moment,
+        }
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let mut report = self.report(global).await?;
+        let mut report = self.build_report(global).await?;
         if report.form == Form::DataDirectory {
             let resolver = Lookup::new(global, self.moment).resolver;
             let advise =
@@ -88,8 +95,8 @@ impl Args {
         }
 
         let code = if report.ok { ExitCode::Done } else { ExitCode::Damaged };
-        let next = render::next(&report);
-        output::print(global.output, report, render::human)?;
+        let next = render::next_step(&report);
+        output::print(global.output, report, render::render_text)?;
         if code == ExitCode::Damaged {
             output::say(" safe: Nothing was changed.");
         }
@@ -99,20 +106,22 @@ impl Args {
         Ok(code)
     }
 
-    /// Reads all that can be read of the target.
-    pub(super) async fn report(&self, global: &Global) -> Result<InspectReport> {
+    /// Inspects the target, and reports everything in it that is readable.
+    pub(super) async fn build_report(&self, global: &Global) -> Result<InspectReport> {
         let options = Options {
             meta: self.meta.map(usize::from),
             prefix_depth: self.prefix_depth,
             top: usize::from(self.top),
         };
+
         let lookup = Lookup::new(global, self.moment);
         let source = lookup.build(&self.reference(global)?, &scratch::temporary).await?.value;
         let wal_dir = self.wal_dir.clone();
         Ok(lookup.resolver.inspect(source, options, wal_dir, &scratch::temporary).await?)
     }
 
-    /// Parses the target. Unless it can only be a name, one that does not exist is a missing file.
+    /// Parses the target as an existing path or, if a repository is set, as a snapshot name.
+    /// Anything else is reported as a missing file, except for an invalid `@` name.
     fn reference(&self, global: &Global) -> Result<Reference> {
         let has_repository = global.names_repository();
         let is_time = self.target.to_string_lossy().starts_with('@');

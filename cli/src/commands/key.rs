@@ -1,4 +1,4 @@
-//! `etcdr key`: whom snapshots are encrypted to, and whether the keys at hand open them.
+//! `etcdr key`: manages the recipients of snapshots, and tests decryption keys against them.
 
 mod change;
 mod rotate;
@@ -44,19 +44,19 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
+    /// Adds the subcommand's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
         match self {
             Self::List | Self::Test => {}
-            Self::Add(args) | Self::Remove(args) | Self::Replace(args) => args.layer(over),
-            Self::Rotate(args) => args.layer(over),
+            Self::Add(args) | Self::Remove(args) | Self::Replace(args) => args.layer(overrides),
+            Self::Rotate(args) => args.layer(overrides),
         }
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         match self {
-            Self::List => list(global).await,
-            Self::Test => test(global).await,
+            Self::List => list_recipients(global).await,
+            Self::Test => test_keys(global).await,
             Self::Add(args) => args.add(global).await,
             Self::Remove(args) => args.remove(global).await,
             Self::Replace(args) => args.replace(global).await,
@@ -65,35 +65,43 @@ impl Command {
     }
 }
 
-async fn list(global: &Global) -> Result<ExitCode> {
-    let (repository, now) = (global.open().await?, context::now());
+/// Prints the recipients of existing and new snapshots.
+async fn list_recipients(global: &Global) -> Result<ExitCode> {
+    let repository = global.open().await?;
+    let now = context::now();
     let chosen = trust::recipients(&global.settings, &repository, now).await?;
-    let current = chosen.recipients.map(|all| all.texts().to_vec()).unwrap_or_default();
+    let current =
+        chosen.recipients.map(|recipients| recipients.texts().to_vec()).unwrap_or_default();
+
     let report = keys::list(&repository, &current).await?;
-    output::print(global.output, report, listed)?;
+    output::print(global.output, report, render_recipients)?;
     Ok(ExitCode::Done)
 }
 
-async fn test(global: &Global) -> Result<ExitCode> {
-    let (repository, now) = (global.open().await?, context::now());
-    let files = &global.settings.config.restore.identities;
-    if files.is_empty() {
+/// Tests the decryption keys against the latest snapshot of each cluster, and prints the results.
+async fn test_keys(global: &Global) -> Result<ExitCode> {
+    let repository = global.open().await?;
+    let now = context::now();
+    let identity_files = &global.settings.config.restore.identities;
+    if identity_files.is_empty() {
         let next = "Pass --identity FILE, or set restore.identities in the configuration.";
         return Err(CliError::usage("no decryption key specified", next).into());
     }
-    let report = keys::test(&repository, files, now).await?;
+
+    let report = keys::test(&repository, identity_files, now).await?;
     let code = if report.ok { ExitCode::Done } else { ExitCode::Key };
-    output::print(global.output, report, tried)?;
+    output::print(global.output, report, render_test_results)?;
     Ok(code)
 }
 
-fn listed(report: &KeyListReport) -> String {
-    let ids = ShortIds::of(report.recipients.iter().filter_map(|one| one.newest.as_ref()));
-    let rows = report.recipients.iter().map(|one| {
-        let newest = one.newest.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
-        let current = if one.current { "yes" } else { "no" };
-        [one.recipient.clone(), one.snapshots.to_string(), newest, current.to_owned()]
+fn render_recipients(report: &KeyListReport) -> String {
+    let ids = ShortIds::of(report.recipients.iter().filter_map(|entry| entry.newest.as_ref()));
+    let rows = report.recipients.iter().map(|entry| {
+        let newest = entry.newest.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
+        let current = if entry.current { "yes" } else { "no" };
+        [entry.recipient.clone(), entry.snapshots.to_string(), newest, current.to_owned()]
     });
+
     let columns = [("RECIPIENT", 0), ("SNAPSHOTS", 1), ("LATEST", 3), ("CURRENT", 2)];
     let mut text = output::table(columns, &rows.collect::<Vec<_>>());
     if report.plain > 0 {
@@ -102,16 +110,19 @@ fn listed(report: &KeyListReport) -> String {
     text
 }
 
-fn tried(report: &KeyTestReport) -> String {
+fn render_test_results(report: &KeyTestReport) -> String {
     if report.tried.is_empty() {
         return "no snapshots to test".to_owned();
     }
-    let ids = ShortIds::of(report.tried.iter().map(|one| &one.snapshot));
-    let rows = report.tried.iter().map(|one| {
-        let opens = if one.opens { "yes" } else { "NO" };
-        let (cluster, identity) = (one.cluster.to_string(), one.identity.clone());
-        [cluster, ids.shown(&one.snapshot), identity, opens.to_owned()]
+
+    let ids = ShortIds::of(report.tried.iter().map(|attempt| &attempt.snapshot));
+    let rows = report.tried.iter().map(|attempt| {
+        let decrypts = if attempt.opens { "yes" } else { "NO" };
+        let cluster = attempt.cluster.to_string();
+        let identity = attempt.identity.clone();
+        [cluster, ids.shown(&attempt.snapshot), identity, decrypts.to_owned()]
     });
+
     let columns = [("CLUSTER", 0), ("LATEST", 1), ("KEY", 0), ("DECRYPTS", 0)];
     output::table(columns, &rows.collect::<Vec<_>>())
 }

@@ -1,4 +1,4 @@
-//! `etcdr keygen`: makes and writes keys.
+//! `etcdr keygen`: generates encryption and signing keys, and writes them to a directory.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -39,14 +39,15 @@ pub(super) struct Args {
     post_quantum: bool,
 }
 
-const SECRET: u32 = 0o600;
-const PUBLIC: u32 = 0o644;
+const SECRET_FILE_MODE: u32 = 0o600;
+const PUBLIC_FILE_MODE: u32 = 0o644;
 
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
         let identity =
             if self.post_quantum { keys::generate_post_quantum() } else { keys::generate() };
-        let report = generate(&self.dir, identity)?;
+        let report = generate_key_files(&self.dir, identity)?;
+
         output::print(global.output, report, |report| {
             format!(
                 "recipient:          {}\nsigning public key: {}\nfiles:              {}",
@@ -55,6 +56,7 @@ impl Args {
                 report.files.join(" ")
             )
         })?;
+
         if !global.quiet {
             output::say(
                 "Store identity.txt and signing.key securely. You cannot restore a snapshot \
@@ -65,57 +67,66 @@ impl Args {
     }
 }
 
-/// Says which process is writing a set. What is beside it belongs to no whole set, and nobody was
-/// told that it exists.
-const UNDER_WAY: &str = ".etcdr-keygen";
+/// The name of the marker file that holds the PID of a running `keygen`. Key files next to the
+/// marker are an incomplete set that was never reported to the user, so they can be removed.
+const IN_PROGRESS_MARKER: &str = ".etcdr-keygen";
 
-/// Writes the four files, or none; refuses before writing any when one of them exists. What a run
-/// has left that was killed in between is removed first.
-fn generate(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
+/// Generates a signing key pair, and writes it and `identity` to `dir`: all four files, or none.
+///
+/// First removes the leftovers of a killed run. Fails without writing if any of the files exists.
+fn generate_key_files(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
     let signing = sign::generate()?;
     let files: [(&str, &str, u32); 4] = [
-        ("identity.txt", &identity.identity_file, SECRET),
-        ("recipient.txt", &format!("{}\n", identity.recipient), PUBLIC),
-        ("signing.key", &signing.secret_file, SECRET),
-        ("signing.pub", &signing.public_file, PUBLIC),
+        ("identity.txt", &identity.identity_file, SECRET_FILE_MODE),
+        ("recipient.txt", &format!("{}\n", identity.recipient), PUBLIC_FILE_MODE),
+        ("signing.key", &signing.secret_file, SECRET_FILE_MODE),
+        ("signing.pub", &signing.public_file, PUBLIC_FILE_MODE),
     ];
-    let mark = dir.join(UNDER_WAY);
-    if mark.symlink_metadata().is_ok() {
-        let writer = fs::read_to_string(&mark).unwrap_or_default();
-        if !writer.trim().is_empty() && Path::new("/proc").join(writer.trim()).exists() {
-            return Err(exists(&mark).into());
+
+    let marker = dir.join(IN_PROGRESS_MARKER);
+    if marker.symlink_metadata().is_ok() {
+        let writer_pid = fs::read_to_string(&marker).unwrap_or_default();
+        if !writer_pid.trim().is_empty() && Path::new("/proc").join(writer_pid.trim()).exists() {
+            return Err(already_exists_error(&marker).into());
         }
-        let left = files.iter().map(|(name, _, _)| dir.join(name)).chain([mark.clone()]);
-        remove(left).context("cannot remove the files left by an interrupted keygen")?;
+        let leftovers = files.iter().map(|(name, _, _)| dir.join(name)).chain([marker.clone()]);
+        remove_if_present(leftovers)
+            .context("cannot remove the files left by an interrupted keygen")?;
     }
+
     for (name, _, _) in files {
         let path = dir.join(name);
         if path.symlink_metadata().is_ok() {
-            return Err(exists(&path).into());
+            return Err(already_exists_error(&path).into());
         }
     }
+
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
         .with_context(|| format!("cannot create directory {}", dir.display()))?;
+
     let mut written: Vec<PathBuf> = Vec::new();
-    let whole =
-        outfile::write_new(&mark, process::id().to_string().as_bytes(), SECRET).and_then(|()| {
-            files.iter().try_for_each(|(name, content, mode)| {
-                let path = dir.join(name);
-                outfile::write_new(&path, content.as_bytes(), *mode)?;
-                written.push(path);
-                Ok(())
-            })
-        });
-    if let Err(error) = whole {
-        // The mark last: while it is there, the next run removes the rest.
-        let _ = remove(written.into_iter().chain([mark]));
+    let write_result =
+        outfile::write_new(&marker, process::id().to_string().as_bytes(), SECRET_FILE_MODE)
+            .and_then(|()| {
+                files.iter().try_for_each(|(name, content, mode)| {
+                    let path = dir.join(name);
+                    outfile::write_new(&path, content.as_bytes(), *mode)?;
+                    written.push(path);
+                    Ok(())
+                })
+            });
+    if let Err(error) = write_result {
+        // Remove the marker last: as long as it exists, the next run removes the leftovers.
+        let _ = remove_if_present(written.into_iter().chain([marker]));
         return Err(error.into());
     }
-    remove([mark].into_iter())
+
+    remove_if_present([marker].into_iter())
         .context("the keys were written, but the marker file .etcdr-keygen cannot be removed")?;
+
     let written = written.iter().map(|path| path.display().to_string()).collect();
     Ok(KeygenReport {
         recipient: identity.recipient,
@@ -124,8 +135,8 @@ fn generate(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
     })
 }
 
-/// Removes files that may be there.
-fn remove(paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
+/// Removes the files at `paths`, ignoring those that do not exist.
+fn remove_if_present(paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
     for path in paths {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -135,7 +146,7 @@ fn remove(paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-fn exists(path: &Path) -> CliError {
+fn already_exists_error(path: &Path) -> CliError {
     CliError {
         what: format!("{} already exists", path.display()),
         safe: "No files were written. Existing keys are never overwritten.".into(),
@@ -150,7 +161,7 @@ mod tests {
 
     const NAMES: [&str; 4] = ["identity.txt", "recipient.txt", "signing.key", "signing.pub"];
 
-    fn found(dir: &Path) -> Vec<String> {
+    fn file_names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
         let mut names: Vec<String> = entries.map(|name| name.into_string().unwrap()).collect();
         names.sort();
@@ -158,34 +169,37 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_keygen_leaves_no_half_set() {
-        for whole in 0..=NAMES.len() {
-            let place = tempfile::tempdir().unwrap();
-            let dir = place.path();
-            for name in NAMES.iter().take(whole) {
+    fn keygen_replaces_the_files_of_a_killed_run() {
+        for written_count in 0..=NAMES.len() {
+            let temp_dir = tempfile::tempdir().unwrap();
+            let dir = temp_dir.path();
+            for name in NAMES.iter().take(written_count) {
                 fs::write(dir.join(name), "of a run that was killed").unwrap();
             }
-            fs::write(dir.join(UNDER_WAY), u32::MAX.to_string()).unwrap();
-            generate(dir, keys::generate()).unwrap();
-            assert_eq!(found(dir), NAMES);
+            fs::write(dir.join(IN_PROGRESS_MARKER), u32::MAX.to_string()).unwrap();
+
+            generate_key_files(dir, keys::generate()).unwrap();
+            assert_eq!(file_names(dir), NAMES);
             let recipient = fs::read_to_string(dir.join("recipient.txt")).unwrap();
             assert!(recipient.starts_with("age1"));
-            // A whole set is never overwritten.
-            generate(dir, keys::generate()).unwrap_err();
+
+            // A complete set is never overwritten.
+            generate_key_files(dir, keys::generate()).unwrap_err();
             assert_eq!(fs::read_to_string(dir.join("recipient.txt")).unwrap(), recipient);
         }
     }
 
     #[test]
-    fn one_that_cannot_be_written_is_none() {
-        let place = tempfile::tempdir().unwrap();
-        fs::write(place.path().join("signing.pub"), "somebody's").unwrap();
-        generate(place.path(), keys::generate()).unwrap_err();
-        assert_eq!(found(place.path()), ["signing.pub"]);
-        // Another one is at work.
-        let place = tempfile::tempdir().unwrap();
-        fs::write(place.path().join(UNDER_WAY), process::id().to_string()).unwrap();
-        generate(place.path(), keys::generate()).unwrap_err();
-        assert_eq!(found(place.path()), [UNDER_WAY]);
+    fn keygen_writes_nothing_if_a_file_exists_or_another_run_is_active() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::write(temp_dir.path().join("signing.pub"), "somebody's").unwrap();
+        generate_key_files(temp_dir.path(), keys::generate()).unwrap_err();
+        assert_eq!(file_names(temp_dir.path()), ["signing.pub"]);
+
+        // Another keygen is still running.
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::write(temp_dir.path().join(IN_PROGRESS_MARKER), process::id().to_string()).unwrap();
+        generate_key_files(temp_dir.path(), keys::generate()).unwrap_err();
+        assert_eq!(file_names(temp_dir.path()), [IN_PROGRESS_MARKER]);
     }
 }

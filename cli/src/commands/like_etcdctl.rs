@@ -17,18 +17,16 @@ pub(super) use values::parse_bool;
 
 /// One argument of the command line, with its value if it is a flag.
 enum Token<'a> {
+    /// An argument that is not a flag.
     Positional(&'a OsString),
     /// A flag of etcdctl or etcdutl. Only a boolean flag has no value.
-    Etcd {
-        flag: &'static Flag,
-        value: Option<&'a OsStr>,
-        words: &'a [OsString],
-    },
+    Etcd { flag: &'static Flag, value: Option<&'a OsStr>, words: &'a [OsString] },
     /// Any other flag, or `--` and all that follows it.
     Other(&'a [OsString]),
 }
 
 impl<'a> Token<'a> {
+    /// Returns the original command-line words that make up this token.
     const fn words(&self) -> &'a [OsString] {
         match self {
             Self::Positional(word) => std::slice::from_ref(*word),
@@ -37,20 +35,21 @@ impl<'a> Token<'a> {
     }
 }
 
-/// Returns the arguments in the form that clap parses. The first one is the program's name.
+/// Rewrites a command line into the form that clap parses. `words[0]` is the program name.
 pub(crate) fn translate(grammar: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let Some((program, arguments)) = words.split_first() else { return words };
     let tokens = tokenize(grammar, arguments);
-    let Some((verb, [noun_at, verb_at])) = find_verb(&tokens) else { return words };
+    let Some((verb, [noun_index, verb_index])) = find_verb(&tokens) else { return words };
 
     let mut before_verb = vec![program.clone()];
     let mut after_verb = Vec::new();
     let mut settings: Vec<(&Flag, Option<OsString>)> = Vec::new();
-    for (at, token) in tokens.iter().enumerate() {
+    for (index, token) in tokens.iter().enumerate() {
         let Token::Etcd { flag, value, words } = token else {
-            if at != noun_at && at != verb_at {
-                let place = if at < verb_at { &mut before_verb } else { &mut after_verb };
-                place.extend_from_slice(token.words());
+            if index != noun_index && index != verb_index {
+                let destination =
+                    if index < verb_index { &mut before_verb } else { &mut after_verb };
+                destination.extend_from_slice(token.words());
             }
             continue;
         };
@@ -73,17 +72,18 @@ pub(crate) fn translate(grammar: &Command, words: Vec<OsString>) -> Vec<OsString
 
 /// Returns the verb, and the positions of `snapshot` and the verb among the tokens.
 fn find_verb(tokens: &[Token<'_>]) -> Option<(Verb, [usize; 2])> {
-    let mut positionals = tokens.iter().enumerate().filter_map(|(at, token)| match token {
-        Token::Positional(word) => Some((at, word.to_str())),
+    let mut positionals = tokens.iter().enumerate().filter_map(|(index, token)| match token {
+        Token::Positional(word) => Some((index, word.to_str())),
         _ => None,
     });
-    let (noun_at, noun) = positionals.next()?;
-    let (verb_at, verb) = positionals.next()?;
+    let (noun_index, noun) = positionals.next()?;
+    let (verb_index, verb) = positionals.next()?;
 
     noun.filter(|noun| !noun.is_empty() && "snapshot".starts_with(noun))?;
-    Some((Verb::from_prefix(verb?)?, [noun_at, verb_at]))
+    Some((Verb::from_prefix(verb?)?, [noun_index, verb_index]))
 }
 
+/// Splits the arguments into tokens.
 fn tokenize<'a>(grammar: &Command, mut rest: &'a [OsString]) -> Vec<Token<'a>> {
     let mut tokens = Vec::new();
     while let Some(token) = next_token(grammar, rest) {
@@ -93,9 +93,10 @@ fn tokenize<'a>(grammar: &Command, mut rest: &'a [OsString]) -> Vec<Token<'a>> {
     tokens
 }
 
+/// Parses the token at the start of `words`, or returns `None` if `words` is empty.
 fn next_token<'a>(grammar: &Command, words: &'a [OsString]) -> Option<Token<'a>> {
     let word = words.first()?;
-    let alone = std::slice::from_ref(word);
+    let single_word = std::slice::from_ref(word);
     if word == "--" {
         return Some(Token::Other(words));
     }
@@ -105,25 +106,26 @@ fn next_token<'a>(grammar: &Command, words: &'a [OsString]) -> Option<Token<'a>>
 
     Some(match (Flag::parse(word), words.get(..2)) {
         (Some((flag, value)), _) if value.is_some() || !flag.takes_value() => {
-            Token::Etcd { flag, value, words: alone }
+            Token::Etcd { flag, value, words: single_word }
         }
         (Some((flag, _)), Some(pair @ [_, value])) => {
             Token::Etcd { flag, value: Some(value), words: pair }
         }
         (None, Some(pair)) if global_flag_needs_value(grammar, word) => Token::Other(pair),
-        _ => Token::Other(alone),
+        _ => Token::Other(single_word),
     })
 }
 
-/// Whether a word is a global flag of etcdr whose value is the next word: `--config`, `-qo`.
+/// Returns `true` if `word` is a global etcdr flag whose value is the next word: `--config`, `-qo`.
 fn global_flag_needs_value(grammar: &Command, word: &OsStr) -> bool {
     let word = word.to_string_lossy();
-    let with_value = || grammar.get_arguments().filter(|arg| arg.get_action().takes_values());
+    let value_flags = || grammar.get_arguments().filter(|arg| arg.get_action().takes_values());
     if let Some(long) = word.strip_prefix("--") {
-        return with_value().any(|arg| arg.get_long() == Some(long));
+        return value_flags().any(|arg| arg.get_long() == Some(long));
     }
 
-    let takes_value = |short: char| with_value().filter_map(Arg::get_short).any(|own| own == short);
+    let takes_value =
+        |short: char| value_flags().filter_map(Arg::get_short).any(|letter| letter == short);
     word.split_once(takes_value).is_some_and(|(_, attached)| attached.is_empty())
 }
 
@@ -136,21 +138,25 @@ mod tests {
     use crate::help::Detail;
 
     /// Splits a command line at spaces. `''` is an empty argument.
-    fn words(line: &str) -> Vec<OsString> {
+    fn split_command_line(line: &str) -> Vec<OsString> {
         let words = line.split_whitespace().map(|word| word.replace("''", ""));
         std::iter::once("etcdr".to_owned()).chain(words).map(OsString::from).collect()
     }
 
-    fn check(cases: &[(&str, &str)]) {
+    fn assert_translations(cases: &[(&str, &str)]) {
         let grammar = grammar(Detail::Short);
-        for (typed, expected) in cases {
-            assert_eq!(translate(&grammar, words(typed)), words(expected), "{typed}");
+        for (input, expected) in cases {
+            assert_eq!(
+                translate(&grammar, split_command_line(input)),
+                split_command_line(expected),
+                "{input}"
+            );
         }
     }
 
     #[test]
     fn flags_move_behind_the_verb_or_are_dropped() {
-        check(&[
+        assert_translations(&[
             (
                 "--endpoints=http://a:1 --cacert ca snapshot save b.db",
                 "snapshot save --endpoints=http://a:1 --cacert=ca b.db",
@@ -179,8 +185,8 @@ mod tests {
     }
 
     #[test]
-    fn values_and_repetitions_mean_what_they_mean_to_pflag() {
-        check(&[
+    fn values_and_repeated_flags_follow_pflag_semantics() {
+        assert_translations(&[
             ("--name a snapshot restore f --name b", "snapshot restore --name=b f"),
             (
                 "--endpoints a:1 snapshot save --endpoints b:1",
@@ -222,29 +228,31 @@ mod tests {
             "snapshot '' b.db",
             "",
         ];
-        check(&lines.map(|line| (line, line)));
-        check(&[("-qo json snapshot status f --hex", "-qo json snapshot status f")]);
+        assert_translations(&lines.map(|line| (line, line)));
+        assert_translations(&[("-qo json snapshot status f --hex", "-qo json snapshot status f")]);
     }
 
     #[test]
     fn a_path_that_is_not_utf8_is_preserved() {
         let flag = OsString::from_vec(b"--data-dir=\xff".to_vec());
-        let mut typed = words("snapshot restore");
-        typed.insert(1, flag.clone());
-        assert_eq!(translate(&grammar(Detail::Short), typed).last(), Some(&flag));
+        let mut input = split_command_line("snapshot restore");
+        input.insert(1, flag.clone());
+        assert_eq!(translate(&grammar(Detail::Short), input).last(), Some(&flag));
     }
 
     /// The persistent flags of etcdctl and etcdutl 3.4 to 3.7, each with a valid value.
-    const PERSISTENT: &str = "auth-jwt-token=t cacert=c cert=c command-timeout=1m30s debug \
+    const PERSISTENT_FLAGS: &str = "auth-jwt-token=t cacert=c cert=c command-timeout=1m30s debug \
         dial-timeout=2s discovery-srv=example.test discovery-srv-name=n endpoints=a:1,b:2 hex \
         insecure-discovery insecure-skip-tls-verify insecure-transport keepalive-time=2s \
         keepalive-timeout=6s key=k max-recv-bytes=1 max-request-bytes=1 password=-p timeout=0 \
         user=u write-out=json";
-    /// The local flags of their `snapshot restore`.
-    const RESTORE: &str = "bump-revision=1_000 data-dir=d initial-advertise-peer-urls=http://a:1 \
-        initial-cluster=a=http://a:1 initial-cluster-token=t initial-memory-map-size=1 \
-        mark-compacted name=a skip-hash-check wal-dir=w";
+    /// The flags specific to `snapshot restore` in etcdctl and etcdutl, each with a valid value.
+    const RESTORE_FLAGS: &str = "bump-revision=1_000 data-dir=d \
+        initial-advertise-peer-urls=http://a:1 initial-cluster=a=http://a:1 \
+        initial-cluster-token=t initial-memory-map-size=1 mark-compacted name=a skip-hash-check \
+        wal-dir=w";
 
+    /// Returns the ways to write `flag` (`name` or `name=value`) on a command line.
     fn spellings(flag: &str) -> Vec<String> {
         let Some((name, value)) = flag.split_once('=') else {
             return ["", "=true", "=0"].map(|value| format!("--{flag}{value}")).into();
@@ -260,15 +268,15 @@ mod tests {
     #[test]
     fn every_flag_of_etcds_tools_parses_in_every_position_and_spelling() {
         let mut grammar = grammar(Detail::Short);
-        for (verb, local) in [("save", ""), ("status", ""), ("restore", RESTORE)] {
-            let flags = PERSISTENT.split_whitespace().chain(local.split_whitespace());
+        for (verb, local) in [("save", ""), ("status", ""), ("restore", RESTORE_FLAGS)] {
+            let flags = PERSISTENT_FLAGS.split_whitespace().chain(local.split_whitespace());
             for spelling in flags.flat_map(spellings) {
                 for position in 0..=3 {
                     let mut line = vec!["snapshot", verb, "file.db"];
                     line.insert(position, &spelling);
                     let line = line.join(" ");
 
-                    let translated = translate(&grammar, words(&line));
+                    let translated = translate(&grammar, split_command_line(&line));
                     let parsed = grammar.try_get_matches_from_mut(translated);
                     assert!(parsed.is_ok(), "{line}: {parsed:?}");
                 }

@@ -1,4 +1,4 @@
-//! `etcdr man DIR`: the manual pages, for those who make packages.
+//! `etcdr man DIR`: writes the man pages, for packagers.
 
 use std::path::PathBuf;
 
@@ -18,12 +18,14 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn run(self) -> Result<ExitCode> {
-        let write = || {
+        let write_pages = || {
             std::fs::create_dir_all(&self.dir)?;
-            // Pages of one version are the same, whatever commit they are made from.
+            // Omit the commit, so that all builds of a version produce identical pages.
             clap_mangen::generate_to(Cli::command().version(context::VERSION), &self.dir)
         };
-        write().with_context(|| format!("cannot write the man pages to {}", self.dir.display()))?;
+
+        write_pages()
+            .with_context(|| format!("cannot write the man pages to {}", self.dir.display()))?;
         Ok(ExitCode::Done)
     }
 }

@@ -1,4 +1,4 @@
-//! `etcdr node`: runs one etcd member and its agent as one service, or asks a running one.
+//! `etcdr node`: runs an etcd member and its agent as one service, or controls such a service.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -42,17 +42,18 @@ pub(super) struct Args {
     bootstrap_empty: bool,
 }
 
-/// Time beyond the graces of agent and etcd after which a node that was asked to end is dropped.
+/// The time allowed for shutdown in addition to the grace periods of the agent and etcd. After
+/// that, the shutdown is abandoned.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-/// Time beyond its grace after which the agent is not waited for.
-const AGENT_MARGIN: Duration = Duration::from_secs(6);
-/// Longest time in which a new program must read its configuration.
-const TRY_LIMIT: Duration = Duration::from_secs(30);
-/// Pause before an agent that failed is started again. etcd runs meanwhile.
-const AGENT_PAUSE: Duration = Duration::from_secs(10);
+/// The time to wait for the agent to stop, in addition to its grace period.
+const AGENT_STOP_MARGIN: Duration = Duration::from_secs(6);
+/// The time allowed for a new etcdr binary to check the configuration before a reload.
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before a failed agent is restarted. etcd keeps running in the meantime.
+const AGENT_RESTART_DELAY: Duration = Duration::from_secs(10);
 
 impl Args {
-    /// Whether this process is the node, and not one that asks it.
+    /// Returns `true` if this process runs the supervisor, rather than sending a request to one.
     pub(super) const fn runs(&self) -> bool {
         self.request.is_none()
     }
@@ -61,69 +62,81 @@ impl Args {
         if let Some(request) = self.request {
             return request.run(global, stop).await;
         }
+
         let path = global.config_path().ok_or_else(config::missing)?;
         agent::begin(global, &path);
         let settings = (*global.settings).clone();
-        let graces = settings.config.agent.grace.0 + settings.config.node.grace.0;
-        // The agent and the member end by themselves, one after the other. Before anything that
-        // takes time: an etcd of an earlier etcdr may run, and is to end too.
-        let _ = stop.wind_up(graces + STOP_MARGIN);
+        let grace_periods = settings.config.agent.grace.0 + settings.config.node.grace.0;
+
+        // The agent and the member stop on their own, one after the other. Register the graceful
+        // shutdown before any slow step, because an etcd started by a previous etcdr process may be
+        // running and must be stopped too.
+        let _ = stop.wind_up(grace_periods + STOP_MARGIN);
         let mut hangups = stop.hangups();
-        let supervisor = supervisor(&settings, &path, self.bootstrap_empty).await?;
-        let (want, wanted) = watch::channel(Wanted::Member);
-        // A thread of its own, with the priority of this one: the agent's threads give way to etcd,
-        // and what they start would too.
-        let supervising = std::thread::Builder::new().name("supervisor".to_owned());
+
+        let supervisor = build_supervisor(&settings, &path, self.bootstrap_empty).await?;
+        let (wanted_sender, wanted) = watch::channel(Wanted::Member);
+
+        // The supervisor gets its own thread, which inherits this thread's priority. If one of the
+        // agent's low-priority threads started etcd, etcd would inherit that low priority.
+        let thread_builder = std::thread::Builder::new().name("supervisor".to_owned());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (lives, gone) = oneshot::channel::<()>();
-        let supervising = supervising.spawn(move || {
+        let (alive_guard, supervisor_exited) = oneshot::channel::<()>();
+        let supervisor_thread = thread_builder.spawn(move || {
             let is_parent = runtime.block_on(supervisor.run(wanted));
-            drop(lives);
-            // The system takes the end of a thread for the death of a parent: an etcd that is to
-            // end with us would end when another thread becomes the new program.
+            drop(alive_guard);
+            // The kernel treats the exit of the spawning thread as the death of the parent. An etcd
+            // that is set to exit with its parent would exit if another thread called `exec`.
             if is_parent { Err(restart::with_new_program()) } else { Ok(()) }
         })?;
         let _ = sd_notify::notify(&[NotifyState::Ready]);
-        let ends_agent = StopFlag::default();
-        let ending = async {
+
+        let agent_stop = StopFlag::default();
+        let wait_for_shutdown = async {
             tokio::select! {
                 () = stop.raised() => {}
-                () = reload_wanted(&mut hangups, &path) => {}
+                () = wait_for_reload(&mut hangups, &path) => {}
             }
-            ends_agent.raise();
+            agent_stop.raise();
             Ok(())
         };
-        let agent = keep_agent(global, &path, &settings, &ends_agent);
-        let late = async {
-            ends_agent.raised().await;
-            tokio::time::sleep(settings.config.agent.grace.0 + AGENT_MARGIN).await;
+        let agent = run_agent_with_restarts(global, &path, &settings, &agent_stop);
+        let agent_deadline = async {
+            agent_stop.raised().await;
+            tokio::time::sleep(settings.config.agent.grace.0 + AGENT_STOP_MARGIN).await;
         };
+
         tokio::select! {
-            ended = async { tokio::try_join!(ending, agent) } => drop(ended?),
-            () = late => tracing::warn!("the agent did not stop in time; continuing without it"),
-            // It ends when it is told to, and not before.
-            _ = gone => return Err(Failure::message("the supervisor failed but left etcd running")),
+            result = async { tokio::try_join!(wait_for_shutdown, agent) } => drop(result?),
+            () = agent_deadline => {
+                tracing::warn!("the agent did not stop in time; continuing without it");
+            }
+            // The supervisor exits only on request, so an exit at this point is a failure.
+            _ = supervisor_exited => {
+                return Err(Failure::message("the supervisor failed but left etcd running"));
+            }
         }
-        let reloads = !stop.is_raised();
-        want.send_replace(if reloads { Wanted::HandOver } else { Wanted::End });
-        let ended = context::blocking(move || supervising.join()).await?;
-        ended.map_err(|_| Failure::message("the supervisor failed but left etcd running"))??;
-        if reloads {
+
+        let is_reload = !stop.is_raised();
+        wanted_sender.send_replace(if is_reload { Wanted::HandOver } else { Wanted::End });
+        let joined = context::blocking(move || supervisor_thread.join()).await?;
+        joined.map_err(|_| Failure::message("the supervisor failed but left etcd running"))??;
+        if is_reload {
             return Err(restart::with_new_program()).context("cannot start the new etcdr binary");
         }
+
         let _ = sd_notify::notify(&[NotifyState::Stopping]);
         tracing::info!("stopped");
         Ok(ExitCode::Done)
     }
 }
 
-/// Waits until somebody asks for a reload, and the program and the configuration that are there now
-/// can be used.
-async fn reload_wanted(hangups: &mut watch::Receiver<u64>, path: &Path) {
+/// Waits for a SIGHUP. Keeps waiting if the installed binary or the configuration is unusable.
+async fn wait_for_reload(hangups: &mut watch::Receiver<u64>, path: &Path) {
     loop {
         // The sender lives as long as the stop flag.
         let _ = hangups.changed().await;
-        match try_new_program(path).await {
+        match check_new_binary(path).await {
             Ok(()) => return tracing::info!("reloading; etcd keeps running"),
             Err(why) => tracing::error!(
                 why,
@@ -133,29 +146,31 @@ async fn reload_wanted(hangups: &mut watch::Receiver<u64>, path: &Path) {
     }
 }
 
-/// Reads the configuration, and has the program read it that is installed now.
-async fn try_new_program(path: &Path) -> Result<(), String> {
+/// Validates the configuration, first in this process and then with the installed etcdr binary.
+async fn check_new_binary(path: &Path) -> Result<(), String> {
     let config = config::of_agent(path).and_then(|config| etcd_settings(&config.node));
     config.map_err(|problems| config::invalid(path, &problems).to_string())?;
+
     let program = PathBuf::from(restart::program());
     let args = ["config", "check", "--offline", "--config", &path.display().to_string()];
     let environment = std::env::vars_os().collect();
-    let place = Surroundings { environment, ..Surroundings::default() };
-    let trying = async {
-        let mut trying = OwnProgram::start(&program, &args.map(str::to_owned), &place)?;
-        Ok::<_, NodeError>((trying.ended().await?, trying.last_lines()))
+    let surroundings = Surroundings { environment, ..Surroundings::default() };
+    let check = async {
+        let mut process = OwnProgram::start(&program, &args.map(str::to_owned), &surroundings)?;
+        Ok::<_, NodeError>((process.ended().await?, process.last_lines()))
     };
-    let refuses = |why: String| format!("cannot switch to {}: {why}", program.display());
-    match tokio::time::timeout(TRY_LIMIT, trying).await {
+
+    let reject = |cause: String| format!("cannot switch to {}: {cause}", program.display());
+    match tokio::time::timeout(CONFIG_CHECK_TIMEOUT, check).await {
         Ok(Ok((status, _))) if status.success() => Ok(()),
-        Ok(Ok((status, said))) => Err(refuses(format!("{status} {said}"))),
-        Ok(Err(error)) => Err(refuses(error.to_string())),
-        Err(_) => Err(refuses("the configuration check with the new binary timed out".to_owned())),
+        Ok(Ok((status, output))) => Err(reject(format!("{status} {output}"))),
+        Ok(Err(error)) => Err(reject(error.to_string())),
+        Err(_) => Err(reject("the configuration check with the new binary timed out".to_owned())),
     }
 }
 
-/// Runs the agent until the node is to end. Whatever becomes of it, etcd runs on.
-async fn keep_agent(
+/// Runs the agent until `stop` is raised, and restarts it when it fails. etcd is not affected.
+async fn run_agent_with_restarts(
     global: &Global,
     path: &Path,
     settings: &Settings,
@@ -163,46 +178,54 @@ async fn keep_agent(
 ) -> Result<()> {
     while !stop.is_raised() {
         let outside = agent::outside(global, path, |_: Notice| (), None)?;
-        let (settings, flag) = (settings.clone(), stop.clone());
-        let serving =
-            tokio::spawn(async move { etcdr_agent::serve(settings, outside, &flag).await });
-        let why = match serving.await {
+        let settings = settings.clone();
+        let task_stop = stop.clone();
+        let agent_task =
+            tokio::spawn(async move { etcdr_agent::serve(settings, outside, &task_stop).await });
+        let why = match agent_task.await {
             Ok(Ok(())) => continue,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
+
         tracing::error!(why, "the agent exited and will be restarted; etcd keeps running");
         tokio::select! {
-            () = tokio::time::sleep(AGENT_PAUSE) => {}
+            () = tokio::time::sleep(AGENT_RESTART_DELAY) => {}
             () = stop.raised() => {}
         }
     }
     Ok(())
 }
 
-async fn supervisor(settings: &Settings, path: &Path, bootstrap_empty: bool) -> Result<Supervisor> {
+/// Builds the supervisor from the `node` settings. `path` is the configuration file.
+async fn build_supervisor(
+    settings: &Settings,
+    path: &Path,
+    bootstrap_empty: bool,
+) -> Result<Supervisor> {
     let node = &settings.config.node;
-    let watched = sd_notify::watchdog_enabled().is_some();
+    let has_watchdog = sd_notify::watchdog_enabled().is_some();
+
     Ok(Supervisor {
         etcd: etcd_settings(node).map_err(|problems| config::invalid(path, &problems))?,
-        binary: locate(node).await?,
+        binary: locate_etcd(node).await?,
         settings: settings.clone(),
         starter: child::member_starter(),
-        environment: std::env::vars_os().filter(|(name, _)| is_for_etcd(name)).collect(),
+        environment: std::env::vars_os().filter(|(name, _)| is_passed_to_etcd(name)).collect(),
         clock: Arc::new(context::now),
         random: Box::new(|| context::random().map_or(0, u32::from_le_bytes)),
         tool_version: context::VERSION.to_owned(),
         disk_id: context::random_hex::<16>()?,
         bootstrap_empty,
         alive: Box::new(move || {
-            if watched {
+            if has_watchdog {
                 let _ = sd_notify::notify(&[NotifyState::Watchdog]);
             }
         }),
     })
 }
 
-/// etcd's own settings: the flags of the configuration, or the file that it names.
+/// Returns etcd's own settings, from either `node.flags` or the file in `node.config_file`.
 fn etcd_settings(node: &NodeConfig) -> Result<EtcdSettings, Vec<etcdr_schemas::config::Problem>> {
     let Some(file) = &node.config_file else { return EtcdSettings::of_flags(&node.flags) };
     if !node.flags.is_empty() {
@@ -210,21 +233,23 @@ fn etcd_settings(node: &NodeConfig) -> Result<EtcdSettings, Vec<etcdr_schemas::c
              configuration file, but not both";
         return Err(vec![etcdr_schemas::config::Problem::new("node.flags", what)]);
     }
+
     EtcdSettings::of_file(config::document_of(Path::new(file))?)
 }
 
-/// The etcd of the configuration, else the one beside this program, else that of the PATH.
-async fn locate(node: &NodeConfig) -> Result<EtcdBinary> {
+/// Finds the etcd binary in `node.etcd_bin_dir` if set, or else next to etcdr, or else on `PATH`.
+async fn locate_etcd(node: &NodeConfig) -> Result<EtcdBinary> {
     if let Some(dir) = &node.etcd_bin_dir {
         return Ok(EtcdBinary::locate(Some(Path::new(dir)), None).await?);
     }
-    let own: PathBuf =
+
+    let etcdr_path: PathBuf =
         std::env::current_exe().context("cannot determine the path of the etcdr binary")?;
-    match EtcdBinary::locate(own.parent(), None).await {
+    match EtcdBinary::locate(etcdr_path.parent(), None).await {
         Err(NodeError::BinaryMissing { .. }) => {
             let path = std::env::var_os("PATH");
-            let found = EtcdBinary::locate(None, path.as_deref()).await;
-            Ok(found.map_err(|error| CliError {
+            let located = EtcdBinary::locate(None, path.as_deref()).await;
+            Ok(located.map_err(|error| CliError {
                 what: error.to_string(),
                 safe: "Nothing was started.".into(),
                 next: "Install etcd, or set node.etcd_bin_dir to the directory that contains it."
@@ -232,18 +257,20 @@ async fn locate(node: &NodeConfig) -> Result<EtcdBinary> {
                 code: ExitCode::Config,
             })?)
         }
-        found => Ok(found?),
+        located => Ok(located?),
     }
 }
 
-/// Whether a variable is passed on to etcd. Its own would stand over what the node decides, those
-/// of stores are secrets that it has no use for, and systemd is told by this process how it is.
-fn is_for_etcd(name: &OsStr) -> bool {
-    const NOT: [&str; 7] =
+/// Returns `true` if the environment variable is passed on to etcd.
+///
+/// etcd's own variables would override the supervisor's decisions, and etcd has no use for storage
+/// credentials. systemd's variables are withheld because this process reports the service's state.
+fn is_passed_to_etcd(name: &OsStr) -> bool {
+    const WITHHELD_PREFIXES: [&str; 7] =
         ["ETCD", "AWS_", "GOOGLE_", "AZURE_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_"];
     let name: OsString = name.to_owned();
     let name = name.to_string_lossy();
-    !NOT.iter().any(|prefix| name.starts_with(prefix))
+    !WITHHELD_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -251,10 +278,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_could_mislead_etcd_stays_here() {
+    fn overrides_and_credentials_are_withheld_from_etcd() {
         let passed = ["HOME", "GOMAXPROCS", "SSL_CERT_DIR", "https_proxy"];
-        let kept = ["ETCD_FORCE_NEW_CLUSTER", "ETCDR_REPOSITORY", "AWS_SECRET_ACCESS_KEY"];
-        assert!(passed.iter().all(|name| is_for_etcd(OsStr::new(name))));
-        assert!(!kept.iter().any(|name| is_for_etcd(OsStr::new(name))));
+        let withheld = ["ETCD_FORCE_NEW_CLUSTER", "ETCDR_REPOSITORY", "AWS_SECRET_ACCESS_KEY"];
+        assert!(passed.iter().all(|name| is_passed_to_etcd(OsStr::new(name))));
+        assert!(!withheld.iter().any(|name| is_passed_to_etcd(OsStr::new(name))));
     }
 }

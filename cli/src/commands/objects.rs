@@ -1,4 +1,4 @@
-//! What the commands share that read keys: how keys and objects are named, and where they are read.
+//! Flags and helpers shared by the commands that read etcd keys or Kubernetes objects.
 
 use std::path::Path;
 
@@ -37,17 +37,18 @@ pub(super) struct ObjectFlags {
 }
 
 impl ObjectFlags {
-    pub(super) fn words(&self) -> &[String] {
+    /// Returns the keys or object names given on the command line.
+    pub(super) fn names(&self) -> &[String] {
         &self.objects
     }
 
     /// Returns these flags with one more key or object in front.
-    pub(super) fn with_first(&self, word: &str) -> Self {
-        Self { objects: [&[word.to_owned()], self.words()].concat(), ..self.clone() }
+    pub(super) fn with_leading_name(&self, name: &str) -> Self {
+        Self { objects: [&[name.to_owned()], self.names()].concat(), ..self.clone() }
     }
 
-    /// What was typed. Without a namespace, a word that does not begin with / may be a key as well
-    /// as an object.
+    /// Converts the flags into a selector. Without a namespace, an argument that does not start
+    /// with `/` can match either an etcd key or a Kubernetes object.
     pub(super) fn selector(&self) -> Result<Selector, CliError> {
         let Self { objects: words, namespace, all_namespaces, prefix } = self;
         if words.is_empty() && namespace.is_none() {
@@ -55,14 +56,16 @@ impl ObjectFlags {
                 shop`.";
             return Err(CliError::usage("no key or object specified", next));
         }
+
         let only_objects = namespace.is_some() || *all_namespaces;
-        let keys = words.iter().filter(|word| *prefix || word.starts_with('/')).count();
-        if keys > 0 && (keys < words.len() || only_objects) {
+        let key_count = words.iter().filter(|word| *prefix || word.starts_with('/')).count();
+        if key_count > 0 && (key_count < words.len() || only_objects) {
             let next = "Pass either Kubernetes objects or etcd keys (which start with /).";
             return Err(CliError::usage("cannot combine Kubernetes objects and etcd keys", next));
         }
+
         let mut objects = Vec::new();
-        for word in words.iter().filter(|_| keys == 0).flat_map(|word| word.split(',')) {
+        for word in words.iter().filter(|_| key_count == 0).flat_map(|word| word.split(',')) {
             match ObjectName::parse(word) {
                 None if only_objects => {
                     let what = format!("invalid object name: {word}");
@@ -71,6 +74,7 @@ impl ObjectFlags {
                 object => objects.extend(object),
             }
         }
+
         Ok(Selector {
             keys: words.iter().filter(|_| !only_objects).map(|key| key.clone().into()).collect(),
             prefix: *prefix,
@@ -101,8 +105,9 @@ pub(super) async fn open_keys(
     Ok((resolved.value, code))
 }
 
-/// Names what damage has put out of reach, and gives the exit code in the place of `code`.
-pub(super) fn say_unread(unread: &[UnreadRevisions], code: ExitCode) -> ExitCode {
+/// Warns about revision ranges that are unreadable because of corruption. Returns
+/// `ExitCode::Damaged` if there are any, and `code` otherwise.
+pub(super) fn warn_about_unreadable(unread: &[UnreadRevisions], code: ExitCode) -> ExitCode {
     for UnreadRevisions { first, last } in unread {
         let last = last.map_or("the end".to_owned(), |last| format!("@r{last}"));
         output::notice(&NoticeKind::GetUnreadableRevisions.with(format!(
@@ -113,9 +118,9 @@ pub(super) fn say_unread(unread: &[UnreadRevisions], code: ExitCode) -> ExitCode
     if unread.is_empty() { code } else { ExitCode::Damaged }
 }
 
-/// The error when nothing was found.
-pub(super) fn missing(from: &str, found: &Found) -> CliError {
-    let what = match &found.selector {
+/// Returns the error for a search of the backup `from` that matched no key.
+pub(super) fn not_found_error(from: &str, search: &Found) -> CliError {
+    let what = match &search.selector {
         Selector { prefix: true, .. } => "no key with the prefix",
         Selector { keys, .. } if keys.is_empty() => "no object matching",
         _ => "no key",
@@ -126,34 +131,39 @@ pub(super) fn missing(from: &str, found: &Found) -> CliError {
         " to see when the key was deleted and which recovery point still contains the key. To list \
          the existing keys, pass a shorter key with --prefix."
     ];
-    let part = if found.unread.is_empty() { "" } else { "the readable part of " };
+
+    let scope = if search.unread.is_empty() { "" } else { "the readable part of " };
     CliError {
-        what: format!("{part}{from} has {what} {}{}", found.selector, nearest(found)),
+        what: format!(
+            "{scope}{from} has {what} {}{}",
+            search.selector,
+            similar_names_suffix(search)
+        ),
         safe: "Nothing was written.".into(),
         next,
-        code: say_unread(&found.unread, ExitCode::Failed),
+        code: warn_about_unreadable(&search.unread, ExitCode::Failed),
     }
 }
 
-/// The end of a sentence that says that a key is not there.
-pub(super) fn nearest(found: &Found) -> String {
-    match found.nearest.as_slice() {
+/// Returns the list of similar names to append to a "not found" message, or an empty string.
+pub(super) fn similar_names_suffix(search: &Found) -> String {
+    match search.nearest.as_slice() {
         [] => String::new(),
         names => format!("; similar names: {}", names.join(", ")),
     }
 }
 
 /// Reads the file of `--encryption-config`, or else the one that this host's API server uses.
-pub(super) fn encryption_config_or_of_host(
+pub(super) fn read_encryption_config_or_default(
     path: Option<&Path>,
     host: Option<&Host>,
 ) -> Result<EncryptionConfig, CliError> {
-    let of_host = host.and_then(Host::encryption_config_on_host).filter(|path| path.exists());
-    encryption_config(path.or(of_host.as_deref()))
+    let host_path = host.and_then(Host::encryption_config_on_host).filter(|path| path.exists());
+    read_encryption_config(path.or(host_path.as_deref()))
 }
 
-/// Reads the file of `--encryption-config`.
-pub(super) fn encryption_config(path: Option<&Path>) -> Result<EncryptionConfig, CliError> {
+/// Reads the file of `--encryption-config`. Without a path, returns the default configuration.
+pub(super) fn read_encryption_config(path: Option<&Path>) -> Result<EncryptionConfig, CliError> {
     let Some(path) = path else { return Ok(EncryptionConfig::default()) };
     EncryptionConfig::read(path).map_err(|error| {
         let next = "Pass --encryption-config FILE, where FILE is the API server's \

@@ -1,4 +1,4 @@
-//! `etcdr open`: a moment as a running etcd, and API server, until Ctrl-C.
+//! `etcdr open`: serves a recovery point from a temporary etcd and API server until Ctrl-C.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crate::resolve::{Lookup, MomentFlags};
 use crate::scratch;
 use crate::{child, context, output, progress, resolve};
 
-/// How long the removal of the copy may take after a signal.
-const TEAR_DOWN: Duration = Duration::from_secs(20);
+/// The time allowed for removing the sandbox after a stop signal.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Browse a backup in a temporary etcd and API server
 ///
@@ -71,8 +71,8 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let request = self.request(global)?;
-        let (source, written) = self.source(global, &request.sandbox).await?;
+        let request = self.build_request(global)?;
+        let (source, built_database) = self.open_source(global, &request.sandbox).await?;
         let caller = Caller {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
@@ -82,21 +82,25 @@ impl Args {
             tool_version: context::VERSION.to_owned(),
             by: None,
         };
-        drop(stop.wind_up(TEAR_DOWN));
-        // Ctrl-C reaches the programs, too: their end is no failure then.
+
+        drop(stop.wind_up(TEARDOWN_TIMEOUT));
+        // The servers receive Ctrl-C too, so check for a stop first: their exit is then not a
+        // failure.
         let mut running = tokio::select! {
             biased;
             () = stop.raised() => return Err(Interrupted.into()),
             running = open::open(source, &request, &caller) => running?,
         };
-        drop(written);
+        drop(built_database);
+
         output::notices(&running.notices(), false);
         if !self.socket && !global.quiet {
             output::notice(&NoticeKind::OpenLocalAccess.with(
                 "all users of this host can connect to this etcd; use --socket to prevent that",
             ));
         }
-        output::print(global.output, running.report.clone(), human)?;
+        output::print(global.output, running.report.clone(), render_text)?;
+
         tokio::select! {
             biased;
             () = stop.raised() => Ok(ExitCode::Done),
@@ -104,64 +108,74 @@ impl Args {
         }
     }
 
-    fn request(&self, global: &Global) -> Result<OpenRequest> {
+    /// Builds the request from the flags, with defaults from the `drills` settings.
+    fn build_request(&self, global: &Global) -> Result<OpenRequest> {
         let drills = &global.settings.config.drills;
-        let dirs = if self.etcd_bin_dir.is_empty() {
+        let bin_dirs = if self.etcd_bin_dir.is_empty() {
             drills.etcd_bin_dirs.iter().map(PathBuf::from).collect()
         } else {
             self.etcd_bin_dir.clone()
         };
-        // The programs run in the sandbox.
-        let dirs = dirs.iter().map(|dir| context::absolute(dir)).collect::<Result<_, _>>()?;
+
+        // The paths must be absolute, because the servers run in the sandbox directory.
+        let bin_dirs =
+            bin_dirs.iter().map(|dir| context::absolute(dir)).collect::<Result<_, _>>()?;
         let sandbox = self.sandbox.clone().or_else(|| drills.sandbox.as_ref().map(PathBuf::from));
+
         Ok(OpenRequest {
             sandbox: sandbox.unwrap_or_else(std::env::temp_dir),
-            etcd: EtcdChoice { dirs, path: std::env::var_os("PATH"), minor: None },
+            etcd: EtcdChoice { dirs: bin_dirs, path: std::env::var_os("PATH"), minor: None },
             socket: self.socket,
             api_server: self
                 .kube_apiserver
                 .as_deref()
-                .map(|path| self.api_server(path))
+                .map(|path| self.build_api_server_request(path))
                 .transpose()?,
         })
     }
 
-    fn api_server(&self, program: &Path) -> Result<ApiServerRequest> {
+    /// Builds the request to start the kube-apiserver binary at `program`.
+    fn build_api_server_request(&self, program: &Path) -> Result<ApiServerRequest> {
         if !program.is_file() {
             let what = format!("kube-apiserver binary not found: {}", program.display());
             let next = "Set --kube-apiserver to the path of a binary that matches the cluster's \
                 Kubernetes version.";
             return Err(CliError::usage(what, next).into());
         }
-        let config = self.encryption_config.as_deref().map(context::absolute).transpose()?;
-        let flag =
-            config.iter().map(|file| format!("--encryption-provider-config={}", file.display()));
+
+        let config_path = self.encryption_config.as_deref().map(context::absolute).transpose()?;
+        let config_flag = config_path
+            .iter()
+            .map(|file| format!("--encryption-provider-config={}", file.display()));
         Ok(ApiServerRequest {
             program: context::absolute(program)?,
-            flags: flag.chain(self.flags.iter().cloned()).collect(),
-            encryption: objects::encryption_config(config.as_deref())?,
+            flags: config_flag.chain(self.flags.iter().cloned()).collect(),
+            encryption: objects::read_encryption_config(config_path.as_deref())?,
             token: context::random_hex::<24>()?,
         })
     }
 
-    /// What is restored; of a moment of the stream, also its file.
-    async fn source(
+    /// Opens the data to restore. For a point in time, also returns the database built for it.
+    async fn open_source(
         &self,
         global: &Global,
         sandbox: &Path,
     ) -> Result<(Opened, Option<BuiltMoment>)> {
-        let file = || {
+        let create_file = || {
             std::fs::create_dir_all(sandbox)?;
             scratch::file_in(sandbox)
         };
+
         let lookup = Lookup::new(global, self.moment);
-        let source =
-            lookup.build(&resolve::reference(global, Path::new(&self.from))?, &file).await?.value;
+        let source = lookup
+            .build(&resolve::reference(global, Path::new(&self.from))?, &create_file)
+            .await?
+            .value;
         Ok(restore::open_source(&lookup.resolver, source, false).await?)
     }
 }
 
-fn human(OpenReport { source, revision, endpoint, kubeconfig }: &OpenReport) -> String {
+fn render_text(OpenReport { source, revision, endpoint, kubeconfig }: &OpenReport) -> String {
     let kubeconfig = kubeconfig.as_ref().map(|file| format!("\nexport KUBECONFIG={}", quote(file)));
     format!(
         "# Serving {source} (revision {revision}) until Ctrl-C. In another shell, run:\nexport \

@@ -1,4 +1,4 @@
-//! `etcdr prune`: the policy from flags or configuration, and the decisions as a table.
+//! `etcdr prune`: applies the retention policy, and prints the decision for each snapshot.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -96,8 +96,8 @@ pub(in crate::commands) struct RetentionFlags {
     time_zone: Option<String>,
 }
 
-/// The keys of all rules.
-const RULES: [&str; 8] = [
+/// The configuration keys of all retention rules.
+const RULE_KEYS: [&str; 8] = [
     "retention.keep_last",
     "retention.keep_hourly",
     "retention.keep_daily",
@@ -109,9 +109,9 @@ const RULES: [&str; 8] = [
 ];
 
 impl RetentionFlags {
-    /// What was typed, over the file. One typed rule replaces all rules of the file: a mix of both
-    /// would keep something that nobody asked for.
-    fn layer(&self, over: &mut Layers) {
+    /// Adds the rule flags to the configuration overrides. A single rule flag replaces all rules in
+    /// the configuration file, because a mix of both would be a policy that the user never chose.
+    fn layer(&self, overrides: &mut Layers) {
         let mut rules = Layers::default();
         rules.set("--keep-last", "retention.keep_last", self.keep_last);
         rules.set("--keep-hourly", "retention.keep_hourly", self.keep_hourly);
@@ -121,20 +121,21 @@ impl RetentionFlags {
         rules.set("--keep-yearly", "retention.keep_yearly", self.keep_yearly);
         rules.set("--keep-within", "retention.keep_within", self.keep_within);
         rules.set("--max-total-size", "retention.max_total_size", self.max_total_size);
+
         if let Some(first) = rules.values.first() {
-            over.without(first.flag, &RULES);
+            overrides.without(first.flag, &RULE_KEYS);
         }
-        over.values.extend(rules.values);
-        over.set("--time-zone", "retention.time_zone", self.time_zone.as_ref());
+        overrides.values.extend(rules.values);
+        overrides.set("--time-zone", "retention.time_zone", self.time_zone.as_ref());
     }
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.rules.layer(over);
-        over.set("--grace", "prune.grace", self.grace);
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.rules.layer(overrides);
+        overrides.set("--grace", "prune.grace", self.grace);
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
@@ -143,7 +144,7 @@ impl Args {
     }
 }
 
-/// Prunes by a policy and prints the report.
+/// Prunes the cluster's backups according to `policy`, and prints the report.
 async fn prune(
     global: &Global,
     policy: &Retention,
@@ -153,12 +154,16 @@ async fn prune(
     let repository = global.open_distinct().await?.with_signer(global.settings.signing_key()?);
     let now = context::now();
     let mode = if dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
-    let (cluster, memory) = (&global.cluster, Memory::of(&global.settings));
-    let keep = prune::archive_retention(&global.settings, &repository, cluster, now).await?;
-    let rules = Rules { retention: policy, grace, changes: keep };
+    let cluster = &global.cluster;
+    let memory = Memory::of(&global.settings);
+
+    let archive_retention =
+        prune::archive_retention(&global.settings, &repository, cluster, now).await?;
+    let rules = Rules { retention: policy, grace, changes: archive_retention };
     let report = prune::run(&repository, cluster, rules, &memory, now, mode)
         .await
         .map_err(Failure::after(Work::Delete))?;
+
     for unusable in &report.unusable {
         output::notice(
             &NoticeKind::ManifestUnusable.with(format!("{}: {}", unusable.key, unusable.reason)),
@@ -166,15 +171,15 @@ async fn prune(
     }
     output::notices(&report.notices(), false);
     let code = exit_code::of_prune(&report);
-    output::print(global.output, report, human)?;
+    output::print(global.output, report, render_text)?;
     Ok(code)
 }
 
-fn human(report: &PruneReport) -> String {
-    let ids = ShortIds::of(report.snapshots.iter().map(|row| &row.id));
-    let rows = report.snapshots.iter().map(|row| {
-        let size = output::bytes(row.stored_size);
-        [ids.shown(&row.id), size, verdict(row).to_owned(), why(row)]
+fn render_text(report: &PruneReport) -> String {
+    let ids = ShortIds::of(report.snapshots.iter().map(|snapshot| &snapshot.id));
+    let rows = report.snapshots.iter().map(|snapshot| {
+        let size = output::bytes(snapshot.stored_size);
+        [ids.shown(&snapshot.id), size, action_label(snapshot).to_owned(), render_reasons(snapshot)]
     });
     let mut text = if report.snapshots.is_empty() {
         format!("no snapshots found for cluster {}", report.cluster)
@@ -183,19 +188,20 @@ fn human(report: &PruneReport) -> String {
         output::table(columns, &rows.collect::<Vec<_>>())
     };
     text.push_str("\n\n");
-    text.push_str(&sums(&report.totals, report.dry_run, report.grace));
-    if let Some(stream) = &report.stream {
+    text.push_str(&render_totals(&report.totals, report.dry_run, report.grace));
+
+    if let Some(archive) = &report.stream {
         let would = if report.dry_run { "would be " } else { "" };
-        let (kept, deleted) =
-            (output::bytes(stream.kept_bytes), output::bytes(stream.deleted_bytes));
+        let kept = output::bytes(archive.kept_bytes);
+        let deleted = output::bytes(archive.deleted_bytes);
         // Writing to a String cannot fail.
         let _ = write!(text, "\nchange archive: {kept} kept, {deleted} {would}deleted");
-        if stream.held > 0 {
-            let held = output::bytes(stream.held_bytes);
+        if archive.held > 0 {
+            let held = output::bytes(archive.held_bytes);
             let _ = write!(text, "\n{held} of archived changes kept only because of holds");
         }
-        if stream.withheld > 0 {
-            let count = counted(stream.withheld, "object");
+        if archive.withheld > 0 {
+            let count = counted(archive.withheld, "object");
             let _ = write!(
                 text,
                 "\n{count} in the change archive cannot be deleted (object lock or missing \
@@ -206,24 +212,24 @@ fn human(report: &PruneReport) -> String {
     text
 }
 
-/// All reasons. Where each ends with the same cluster, that is said once.
-fn why(row: &PrunedSnapshot) -> String {
-    let cluster_id = row.reasons.first().and_then(|reason| reason.cluster_id);
+/// Joins the reasons for a snapshot's action. If all name the same etcd cluster, it appears once.
+fn render_reasons(snapshot: &PrunedSnapshot) -> String {
+    let cluster_id = snapshot.reasons.first().and_then(|reason| reason.cluster_id);
     let rules: Option<Vec<_>> =
-        row.reasons.iter().map(|reason| reason.rule_detail.as_deref()).collect();
+        snapshot.reasons.iter().map(|reason| reason.rule_detail.as_deref()).collect();
     if let Some((cluster_id, rules)) = cluster_id.zip(rules) {
         return format!("{} (etcd cluster {cluster_id})", rules.join("; "));
     }
 
-    let details: Vec<&str> = row.reasons.iter().map(|reason| reason.detail.as_str()).collect();
+    let details: Vec<&str> = snapshot.reasons.iter().map(|reason| reason.detail.as_str()).collect();
     details.join("; ")
 }
 
-/// What is decided, or what came of it.
-pub(super) fn verdict(row: &PrunedSnapshot) -> &'static str {
-    let held = row.reasons.iter().any(|reason| reason.rule == PruneRule::Held);
-    match (row.action, row.outcome) {
-        (PruneAction::Keep, _) if held => "keep (held)",
+/// Returns the planned action for a snapshot, or the outcome if the deletion was attempted.
+pub(super) fn action_label(snapshot: &PrunedSnapshot) -> &'static str {
+    let is_held = snapshot.reasons.iter().any(|reason| reason.rule == PruneRule::Held);
+    match (snapshot.action, snapshot.outcome) {
+        (PruneAction::Keep, _) if is_held => "keep (held)",
         (PruneAction::Keep, _) => "keep",
         (PruneAction::Delete, None) => "delete",
         (PruneAction::Delete, Some(PruneOutcome::Deleted)) => "deleted",
@@ -233,7 +239,8 @@ pub(super) fn verdict(row: &PrunedSnapshot) -> &'static str {
     }
 }
 
-fn sums(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
+/// Renders the summary below the table: kept and deleted snapshots, and orphaned objects.
+fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     let would = if dry_run { "would be " } else { "" };
     let mut text = format!(
         "{} kept ({}), {} {would}deleted ({})",
@@ -242,6 +249,7 @@ fn sums(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
         totals.deleted,
         output::bytes(totals.deleted_bytes),
     );
+
     // Writing to a String cannot fail.
     if totals.deleted > 0 {
         let _ = write!(text, "; snapshot data is removed after the {grace} grace period");

@@ -1,4 +1,4 @@
-//! `etcdr recover`: turns the flags into a request, and prints its progress and its outcome.
+//! `etcdr recover`: turns the flags into a recovery request, and prints its progress and outcome.
 
 mod render;
 
@@ -23,7 +23,8 @@ use crate::options::Global;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::{context, environment, output, scratch};
 
-const SEVERAL_HOSTS: &str = "Multiple hosts";
+/// The help heading of the flags for control planes with several hosts.
+const MULTIPLE_HOSTS_HEADING: &str = "Multiple hosts";
 
 /// Diagnose and recover a kubeadm control plane
 ///
@@ -88,43 +89,44 @@ pub(super) struct Args {
     data_dir: Option<PathBuf>,
 
     /// Rejoin the cluster at URL as a new member, replacing this host's member
-    #[arg(long, value_name = "URL", help_heading = SEVERAL_HOSTS)]
+    #[arg(long, value_name = "URL", help_heading = MULTIPLE_HOSTS_HEADING)]
     join: Option<String>,
 
     /// With --join: stop etcd and the API server now, and wait for the restored cluster
-    #[arg(long, requires = "join", help_heading = SEVERAL_HOSTS)]
+    #[arg(long, requires = "join", help_heading = MULTIPLE_HOSTS_HEADING)]
     wait: bool,
 
     /// With --join: latest revision of the host being restored; it identifies the restored cluster
-    #[arg(long, value_name = "REVISION", requires = "join", help_heading = SEVERAL_HOSTS)]
+    #[arg(long, value_name = "REVISION", requires = "join", help_heading = MULTIPLE_HOSTS_HEADING)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..))]
     seed_revision: Option<i64>,
 
     /// With --join: join even if this host has writes that the cluster lacks
-    #[arg(long, requires = "join", help_heading = SEVERAL_HOSTS)]
+    #[arg(long, requires = "join", help_heading = MULTIPLE_HOSTS_HEADING)]
     rollback: bool,
 
     /// Confirm that etcd is stopped on all other hosts
-    #[arg(long, help_heading = SEVERAL_HOSTS)]
+    #[arg(long, help_heading = MULTIPLE_HOSTS_HEADING)]
     others_stopped: bool,
 
     /// Confirm that HOST is lost and will stay powered off; repeatable
-    #[arg(long, value_name = "HOST", help_heading = SEVERAL_HOSTS)]
+    #[arg(long, value_name = "HOST", help_heading = MULTIPLE_HOSTS_HEADING)]
     give_up: Vec<String>,
 
     /// Only stop etcd and the API server on this host
-    #[arg(long, help_heading = SEVERAL_HOSTS)]
+    #[arg(long, help_heading = MULTIPLE_HOSTS_HEADING)]
     stop: bool,
 }
 
 impl Args {
-    /// Applies the variables of `snapshot save` to the snapshots that a recovery saves.
-    pub(super) fn layer(over: &mut Layers) {
+    /// Adds the environment variables of `snapshot save` to the configuration overrides, so that
+    /// they apply to the snapshots saved during a recovery.
+    pub(super) fn layer(overrides: &mut Layers) {
         let signing_key = environment::variable("ETCDR_SIGNING_KEY").map(PathBuf::from);
-        over.path("ETCDR_SIGNING_KEY", "repository.signing_key", signing_key.as_deref());
+        overrides.path("ETCDR_SIGNING_KEY", "repository.signing_key", signing_key.as_deref());
 
         let recipients = Vec::from_iter(environment::variable("ETCDR_RECIPIENT"));
-        over.list("ETCDR_RECIPIENT", "repository.recipients", &recipients);
+        overrides.list("ETCDR_RECIPIENT", "repository.recipients", &recipients);
     }
 
     pub(super) async fn run(mut self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -134,8 +136,8 @@ impl Args {
         self.to = self.to.and(Some(selected.value));
 
         let request = self.into_request(global)?;
-        let agent = &global.settings.config.agent.admin.listen;
-        let save_with_agent = || save_with_agent(agent.clone()).boxed_local();
+        let agent_address = &global.settings.config.agent.admin.listen;
+        let save_with_agent = || save_with_agent(agent_address.clone()).boxed_local();
         let context = Context {
             settings: &global.settings,
             host_name: machine_name(),
@@ -144,7 +146,7 @@ impl Args {
             clock: Arc::new(context::now),
             new_file: &scratch::file_near,
             save_with_agent: &save_with_agent,
-            on_event: &render::event,
+            on_event: &render::print_event,
             stop,
         };
         let (outcome, situation) = recover::run_with_diagnosis(&request, &context).await?;
@@ -152,11 +154,13 @@ impl Args {
         let mut report = outcome.report;
         if outcome.is_executed {
             let undo = outcome.undo_command;
-            output::print(global.output, report, |report| render::result(report, undo.as_deref()))?;
+            output::print(global.output, report, |report| {
+                render::render_result(report, undo.as_deref())
+            })?;
             return Ok(outcome.code);
         }
 
-        // A comparison reads two whole databases, which the first look should not wait for.
+        // A comparison reads two whole databases, which is too slow for the initial diagnosis.
         let is_detailed = request.mode == Mode::DryRun
             || request.mode == Mode::Diagnose && request.action != Action::Recover;
         if let Some(source) = report.source.as_ref().filter(|_| is_detailed) {
@@ -164,7 +168,8 @@ impl Args {
             let name = database.map_or(source.name.clone(), |path| path.display().to_string());
             report.comparison = comparison::compare(global, &name, Selection::default()).await;
         }
-        output::print(global.output, report, |report| render::preview(report, situation))?;
+
+        output::print(global.output, report, |report| render::render_preview(report, situation))?;
         outcome.warning.iter().for_each(output::notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
@@ -205,6 +210,7 @@ impl Args {
     }
 }
 
+/// Requests a snapshot from the agent at `address`, and returns the notices of the save.
 async fn save_with_agent(address: String) -> Result<Vec<Notice>, AgentFailure> {
     let client = Client::connect(&address, &Credentials::default()).await;
     let client = client.map_err(|error| AgentFailure::Unreachable(error.to_string()))?;

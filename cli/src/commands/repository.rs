@@ -1,5 +1,5 @@
-//! `etcdr repository`: shows what a repository says of itself and what this machine knows, signs
-//! it, and accepts a change of it by name.
+//! `etcdr repository`: shows and signs `etcdr.json`, and accepts changes to the repository in this
+//! host's local state.
 
 use std::path::PathBuf;
 
@@ -60,25 +60,27 @@ pub(super) struct AcceptArgs {
 }
 
 impl Command {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
+    /// Adds the subcommand's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
         if let Self::Sign { signing_key } = self {
-            over.path("--signing-key", "repository.signing_key", signing_key.as_deref());
+            overrides.path("--signing-key", "repository.signing_key", signing_key.as_deref());
         }
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let (repository, now) = (global.open().await?, context::now());
+        let repository = global.open().await?;
+        let now = context::now();
         match self {
             Self::Show => {}
-            Self::Sign { .. } => sign(global, &repository, now).await?,
+            Self::Sign { .. } => sign_metadata(global, &repository, now).await?,
             Self::Accept(args) => return args.run(global, &repository, now).await,
         }
-        show(global, &repository, now).await
+        print_state(global, &repository, now).await
     }
 }
 
-async fn sign(global: &Global, repository: &Repository, now: DateTime<Utc>) -> Result<()> {
+/// Signs `etcdr.json`, unless it differs from this host's local state.
+async fn sign_metadata(global: &Global, repository: &Repository, now: DateTime<Utc>) -> Result<()> {
     let Some(key) = global.settings.signing_key()? else {
         return Err(CliError::usage(
             "no signing key specified",
@@ -86,6 +88,7 @@ async fn sign(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         )
         .into());
     };
+
     let change = trust::check_before_signing(&global.settings, repository, &key, now).await?;
     if let Some(change) = change {
         return Err(CliError {
@@ -100,20 +103,26 @@ async fn sign(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         }
         .into());
     }
-    let listed = repository.info().recipients.join(", ");
+
+    let recipients = repository.info().recipients.join(", ");
     repository.sign_info(&key, now).await?;
-    output::say(format!("signed etcdr.json; snapshots are encrypted to {listed}"));
+    output::say(format!("signed etcdr.json; snapshots are encrypted to {recipients}"));
     Ok(())
 }
 
-/// What the repository says, and what is known of it.
-async fn show(global: &Global, repository: &Repository, now: DateTime<Utc>) -> Result<ExitCode> {
+/// Prints the contents of `etcdr.json` and this host's local state for the repository.
+async fn print_state(
+    global: &Global,
+    repository: &Repository,
+    now: DateTime<Utc>,
+) -> Result<ExitCode> {
     let settings = &global.settings;
-    let weighed = trust::weigh(settings, repository, now).await?;
+    let assessment = trust::weigh(settings, repository, now).await?;
     let chosen = trust::look(settings, repository, now).await?;
     let listing = repository.list(&global.cluster).await?;
     let missing = Memory::of(settings).missing(repository, &global.cluster, &listing, now).await?;
-    let known = match &weighed.kept {
+
+    let pinned = match &assessment.kept {
         Kept::Pin(pin) => Some(KnownRepository {
             repository_id: pin.repository_id.clone(),
             recipients: pin.recipients.clone(),
@@ -121,24 +130,25 @@ async fn show(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         }),
         _ => None,
     };
-    let seen = settings.state()?.and_then(|folder| folder.seen().ok()).unwrap_or_default();
-    let newest = seen.newest.into_iter().map(|one| SeenNewest {
-        cluster: one.cluster,
-        cluster_id: one.cluster_id,
-        id: one.id,
+    let seen = settings.state()?.and_then(|state_dir| state_dir.seen().ok()).unwrap_or_default();
+    let newest = seen.newest.into_iter().map(|snapshot| SeenNewest {
+        cluster: snapshot.cluster,
+        cluster_id: snapshot.cluster_id,
+        id: snapshot.id,
     });
     let missing = missing.iter().map(Missing::notice);
+
     let report = RepositoryStateReport {
-        repository: weighed.listed.url.clone(),
-        repository_id: weighed.listed.repository_id.clone(),
-        recipients: weighed.listed.recipients.clone(),
-        signature: match weighed.signature {
+        repository: assessment.listed.url.clone(),
+        repository_id: assessment.listed.repository_id.clone(),
+        recipients: assessment.listed.recipients.clone(),
+        signature: match assessment.signature {
             InfoSignature::Absent => "absent",
             InfoSignature::Good { .. } => "good",
             InfoSignature::Bad { .. } => "bad",
         }
         .to_owned(),
-        anchor: match weighed.decision.anchor {
+        anchor: match assessment.decision.anchor {
             Anchor::Configuration => "configuration",
             Anchor::Signature => "signature",
             Anchor::Pin => "pin",
@@ -146,22 +156,23 @@ async fn show(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
             Anchor::Nothing => "nothing",
         }
         .to_owned(),
-        used: weighed.decision.recipients.clone(),
-        known,
+        used: assessment.decision.recipients.clone(),
+        known: pinned,
         newest: newest.collect(),
         warnings: Vec::new(),
         notices: Vec::new(),
     }
     .with_notices(chosen.notices_at(NoticeLevel::Warning))
     .with_notices(missing);
+
     output::notices(&report.notices(), global.quiet);
     output::notices(&chosen.notices_at(NoticeLevel::Note), global.quiet);
     let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
-    output::print(global.output, report, human)?;
+    output::print(global.output, report, render_text)?;
     Ok(code)
 }
 
-fn human(report: &RepositoryStateReport) -> String {
+fn render_text(report: &RepositoryStateReport) -> String {
     let signature = match report.signature.as_str() {
         "absent" => "none, or no public key to verify it with",
         "good" => "valid",
@@ -175,23 +186,28 @@ fn human(report: &RepositoryStateReport) -> String {
         "first_use" => "trusted on first use",
         _ => "not verified",
     };
-    let list = |list: &[String]| match list {
+    let join_recipients = |recipients: &[String]| match recipients {
         [] => "no recipients (snapshots are not encrypted)".to_owned(),
-        list => list.join(", "),
+        recipients => recipients.join(", "),
     };
+
     let mut lines = vec![
         format!("repository   {} (ID {})", report.repository, report.repository_id),
-        format!("etcdr.json   {}", list(&report.recipients)),
+        format!("etcdr.json   {}", join_recipients(&report.recipients)),
         format!("signature    {signature}"),
     ];
-    if let Some(known) = &report.known {
-        let since = known.since.format("%Y-%m-%d %H:%M:%S UTC");
-        lines.push(format!("local state  {} (since {since})", list(&known.recipients)));
+    if let Some(pinned) = &report.known {
+        let since = pinned.since.format("%Y-%m-%d %H:%M:%S UTC");
+        lines.push(format!("local state  {} (since {since})", join_recipients(&pinned.recipients)));
     }
-    lines.push(format!("in effect    {} ({anchor})", list(&report.used)));
-    for one in &report.newest {
-        let of = one.cluster_id.map(|id| format!(", etcd cluster {id}")).unwrap_or_default();
-        lines.push(format!("latest seen  {} (cluster {}{of})", one.id, one.cluster));
+    lines.push(format!("in effect    {} ({anchor})", join_recipients(&report.used)));
+    for snapshot in &report.newest {
+        let etcd_cluster =
+            snapshot.cluster_id.map(|id| format!(", etcd cluster {id}")).unwrap_or_default();
+        lines.push(format!(
+            "latest seen  {} (cluster {}{etcd_cluster})",
+            snapshot.id, snapshot.cluster
+        ));
     }
     lines.join("\n")
 }
@@ -213,6 +229,7 @@ impl AcceptArgs {
             )
             .into());
         }
+
         let memory = Memory::of(&global.settings);
         for id in &self.missing {
             if !memory.accept(id)? {
@@ -221,10 +238,12 @@ impl AcceptArgs {
                 return Err(CliError::usage(what, next).into());
             }
         }
+
         let repository = global.open().await?;
-        show(global, &repository, now).await
+        print_state(global, &repository, now).await
     }
 
+    /// Records the recipients in the local state, if they match those in `etcdr.json`.
     async fn accept_recipients(
         &self,
         global: &Global,
@@ -238,39 +257,42 @@ impl AcceptArgs {
         };
         let accepted = Accepted { recipients, repository_id: self.repository_id.clone() };
         let settings = &global.settings;
+
         match trust::accept(settings, repository, &accepted, now).await? {
-            Ok(before) => {
+            Ok(previous_pin) => {
                 let id = &repository.info().repository_id;
-                let before = before.filter(|pin| pin.repository_id != *id);
-                if let Some(pin) = before {
-                    adopt(global, &pin.repository_id, now).await?;
+                let previous_pin = previous_pin.filter(|pin| pin.repository_id != *id);
+                if let Some(pin) = previous_pin {
+                    record_former_id(global, &pin.repository_id, now).await?;
                 }
                 Ok(())
             }
-            Err(refused) => Err(not_accepted(refused).into()),
+            Err(rejection) => Err(rejection_error(rejection).into()),
         }
     }
 }
 
-/// What was saved under the former id stays a part of the repository: other machines hear of it by
-/// a record.
-async fn adopt(global: &Global, former: &str, now: DateTime<Utc>) -> Result<()> {
-    // Opened again: it goes by the id that was accepted now.
+/// Records the repository's former ID, so that other hosts still treat the snapshots saved under
+/// that ID as part of the repository.
+async fn record_former_id(global: &Global, former_id: &str, now: DateTime<Utc>) -> Result<()> {
+    // Reopen the repository, so that it uses the newly accepted ID.
     let repository = global.open().await?;
     let warning =
-        trust::record_former_id(&global.settings, &repository, &global.cluster, former, now)
+        trust::record_former_id(&global.settings, &repository, &global.cluster, former_id, now)
             .await?;
     warning.iter().for_each(output::notice);
     Ok(())
 }
 
-fn not_accepted(refused: NotAccepted) -> CliError {
-    let show = message![
+/// Returns the error for a change that could not be accepted.
+fn rejection_error(rejection: NotAccepted) -> CliError {
+    let show_advice = message![
         "Run ",
         Subcommand::RepositoryShow,
         " to see the command that accepts the current recipients."
     ];
-    let (what, next) = match refused {
+
+    let (what, next) = match rejection {
         NotAccepted::Differs { listed } => {
             let listed = match listed.as_slice() {
                 [] => "no recipients".to_owned(),
@@ -278,18 +300,18 @@ fn not_accepted(refused: NotAccepted) -> CliError {
             };
             (
                 format!("the specified recipients do not match etcdr.json, which lists {listed}"),
-                show,
+                show_advice,
             )
         }
-        NotAccepted::OtherId { found } => (
+        NotAccepted::OtherId { found: new_id } => (
             format!(
-                "the repository ID has changed to {found}, and you did not confirm the new ID with \
-                 --repository-id"
+                "the repository ID has changed to {new_id}, and you did not confirm the new ID \
+                 with --repository-id"
             ),
-            format!("If you recreated the repository, add --repository-id {found}.").into(),
+            format!("If you recreated the repository, add --repository-id {new_id}.").into(),
         ),
-        NotAccepted::Unwritten(why) => (
-            format!("cannot update the local state: {why}"),
+        NotAccepted::Unwritten(cause) => (
+            format!("cannot update the local state: {cause}"),
             "Make the state directory writable, or set repository.recipients in the configuration."
                 .into(),
         ),

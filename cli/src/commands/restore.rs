@@ -1,4 +1,4 @@
-//! `etcdr restore`: from the flags to a plan, and from the plan to data directories.
+//! `etcdr restore`: plans a restore from the flags, and writes the data directories.
 
 mod command;
 mod content;
@@ -71,7 +71,7 @@ pub(super) struct Args {
 
     /// How far to bump the revision. With `auto`, it ends up above the cluster's highest known
     /// revision. N adds N and requires --mark-compacted, and 0 leaves it unchanged
-    #[arg(long, value_name = "auto|N|0", default_value = "auto", value_parser = bump)]
+    #[arg(long, value_name = "auto|N|0", default_value = "auto", value_parser = parse_bump)]
     bump_revision: Bump,
 
     /// Mark all revisions before the bumped one as compacted; implied by --bump-revision auto
@@ -112,11 +112,12 @@ pub(super) struct Args {
     like_etcdutl: bool,
 }
 
-fn bump(text: &str) -> Result<Bump, String> {
+/// Parses the value of `--bump-revision`.
+fn parse_bump(text: &str) -> Result<Bump, String> {
     match text {
         "auto" => Ok(Bump::AUTO),
         number => match number.parse() {
-            Ok(by) if by >= 0 => Ok(Bump::By(by)),
+            Ok(amount) if amount >= 0 => Ok(Bump::By(amount)),
             _ => Err("expected auto, 0 or a positive number".to_owned()),
         },
     }
@@ -125,13 +126,13 @@ fn bump(text: &str) -> Result<Bump, String> {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let Some(name) = &self.snapshot else {
-            let missing = || {
+            let missing_source = || {
                 CliError::usage(
                     "nothing to restore",
                     "Pass the name of a snapshot, or use --file to specify a file.",
                 )
             };
-            let reference = Reference::Path(self.file.clone().ok_or_else(missing)?);
+            let reference = Reference::Path(self.file.clone().ok_or_else(missing_source)?);
             return self.restore(global, &reference, &[], &[], &stop).await;
         };
 
@@ -140,13 +141,13 @@ impl Args {
         let mut source = Fallback::new(selected.value.clone(), self.moment.snapshot_only);
         loop {
             let reference = Reference::Name(source.name.clone());
-            let done =
+            let result =
                 self.restore(global, &reference, &selected.notices, &source.notices(), &stop).await;
-            let Err(failure) = done else { return done };
+            let Err(failure) = result else { return result };
 
-            let scratch = std::env::temp_dir();
+            let scratch_dir = std::env::temp_dir();
             if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
-                && source.step_back(&global.settings, error, &scratch, context::now()).await?
+                && source.step_back(&global.settings, error, &scratch_dir, context::now()).await?
             {
                 continue;
             }
@@ -154,111 +155,127 @@ impl Args {
         }
     }
 
-    /// Resolves the source and plans its restore. The database of a point in time must be kept
-    /// until the plan has been carried out.
+    /// Resolves the source and plans its restore. For a point in time, also returns the database
+    /// built for it, which the caller must keep until the plan has been executed.
     async fn plan(
         &self,
         global: &Global,
         reference: &Reference,
-        known: Vec<Notice>,
+        earlier_notices: Vec<Notice>,
     ) -> Result<(Planned, Option<BuiltMoment>)> {
-        let (mut opened, built) = self.open(global, reference).await?;
-        opened.add_notices(known);
+        let (mut opened, built) = self.open_source(global, reference).await?;
+        opened.add_notices(earlier_notices);
 
-        let command = command::typed(self.file.as_deref(), opened.source(), global)?
-            + &self.replay.typed(self.file.as_deref(), self.own_wal())?;
+        let command = command::portable_command(self.file.as_deref(), opened.source(), global)?
+            + &self.replay.portable_flags(self.file.as_deref(), self.source_wal_dir())?;
         let members = self.targets.resolve(&opened.source().members, self.replace)?;
         opened.add_notices(members.note.clone());
 
-        let reached = self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
-        let lower = restore::low_revision_warning(
+        let highest_replaced =
+            self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
+        let low_revision_warning = restore::low_revision_warning(
             self.bump_revision,
             opened.source().facts.revision,
-            reached,
+            highest_replaced,
         );
-        opened.add_notices(lower);
+        opened.add_notices(low_revision_warning);
 
-        let options = self.wanted(command, self.history(built.is_some()), members, reached)?;
+        let options = self.build_options(
+            command,
+            self.history_to_keep(built.is_some()),
+            members,
+            highest_replaced,
+        )?;
         Ok((opened.plan(options)?, built))
     }
 
-    /// Restores one source. The notices about its repository were printed already; `passed_over`
-    /// names the newer sources that could not be used.
+    /// Restores one source, or prints the plan for a dry run.
+    ///
+    /// `repository_notices` have already been printed. `fallback_notices` name the newer sources
+    /// that could not be used.
     async fn restore(
         &self,
         global: &Global,
         reference: &Reference,
-        about_repository: &[Notice],
-        passed_over: &[Notice],
+        repository_notices: &[Notice],
+        fallback_notices: &[Notice],
         stop: &StopFlag,
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
-        let known = [about_repository, passed_over].concat();
-        let (planned, built) = self.plan(global, reference, known).await?;
-        // A single member has no peers that an earlier restore with this token could pose as.
+        let earlier_notices = [repository_notices, fallback_notices].concat();
+        let (planned, built) = self.plan(global, reference, earlier_notices).await?;
+
+        // Hide the notice about the default token for a single member. It has no peers, so members
+        // of an earlier restore with the same token cannot pose as them.
         let hides_token = planned.report().members.len() == 1 && !details::are_shown();
-        let print_new = |notices: &[Notice]| {
-            let new = notices.iter().filter(|notice| !about_repository.contains(notice));
-            let new =
-                new.filter(|notice| !(hides_token && notice.is(NoticeKind::RestoreDefaultToken)));
-            output::notices(&new.cloned().collect::<Vec<_>>(), global.quiet);
+        let print_new_notices = |notices: &[Notice]| {
+            let unprinted = notices.iter().filter(|notice| !repository_notices.contains(notice));
+            let unprinted = unprinted
+                .filter(|notice| !(hides_token && notice.is(NoticeKind::RestoreDefaultToken)));
+            output::notices(&unprinted.cloned().collect::<Vec<_>>(), global.quiet);
         };
 
         if self.like_etcdutl && planned.is_carried_out() {
-            let done = |plan: &RestorePlan| format!("already restored: {}", plan.source);
-            output::print(global.output, planned.into_report(), done)?;
+            let render_text = |plan: &RestorePlan| format!("already restored: {}", plan.source);
+            output::print(global.output, planned.into_report(), render_text)?;
             return Ok(ExitCode::Done);
         }
+
         if self.dry_run {
             let preflight = planned.preflight();
             let mut report = planned.into_report();
-            // The plan names a moment by its revision, which two clusters can have.
+            // The plan identifies a point in time by its revision, which is ambiguous between
+            // clusters.
             let source = match reference {
                 Reference::Name(name) if built.is_some() => name.to_string(),
                 _ => report.source.clone(),
             };
-            let selection = self.content.selection(self.history(built.is_some()));
+            let selection = self.content.selection(self.history_to_keep(built.is_some()));
             // The comparison reads the source by its name, which does not include a replay.
             if report.salvage.as_ref().is_none_or(is_unchanged_source) {
                 report.comparison = comparison::compare(global, &source, selection).await;
             }
+
             let notices = report.notices();
-            output::print(global.output, report, |plan| render::plan(plan, self.replace))?;
-            // Last, where they are not scrolled away by the steps.
-            print_new(&notices);
-            // A plan that would be refused is still shown, and the command fails.
-            let remarks = preflight?.notices();
-            output::notices(&remarks, global.quiet);
-            return Ok(exit_code::of_notices(&[notices, remarks].concat()));
+            output::print(global.output, report, |plan| render::render_plan(plan, self.replace))?;
+            // Print the notices last, so that the steps do not scroll them off the screen.
+            print_new_notices(&notices);
+            // Check the preflight result only now, so that a rejected plan is still printed.
+            let preflight_notices = preflight?.notices();
+            output::notices(&preflight_notices, global.quiet);
+            return Ok(exit_code::of_notices(&[notices, preflight_notices].concat()));
         }
+
         let printed = planned.report().notices();
-        print_new(&printed);
+        print_new_notices(&printed);
         let receipt = planned.carry_out(Arc::new(context::now), progress, stop).await?;
         let notices = receipt.plan.notices();
         output::notices(notices.get(printed.len()..).unwrap_or_default(), global.quiet);
+
         if self.like_etcdutl && !global.quiet {
-            let members = receipt.plan.members.iter();
-            members.for_each(|member| {
+            for member in &receipt.plan.members {
                 output::say(format!("added member {} {}", member.id, member.name));
-            });
+            }
         }
-        output::print(global.output, receipt, render::receipt)?;
+        output::print(global.output, receipt, render::render_receipt)?;
         Ok(if self.like_etcdutl { ExitCode::Done } else { exit_code::of_notices(&notices) })
     }
 
-    /// Between two snapshots there may be more changes than fit into etcd's quota, and what is
-    /// compacted at once is of no use to anybody.
-    fn history(&self, is_point_in_time: bool) -> History {
+    /// Returns how much revision history to keep when building the database.
+    ///
+    /// By default, a point in time omits history that the restore would compact immediately,
+    /// because the changes between two snapshots may exceed etcd's quota.
+    fn history_to_keep(&self, is_point_in_time: bool) -> History {
         if !is_point_in_time {
             return History::All;
         }
-        let compacted = self.bump_revision == Bump::AUTO || self.mark_compacted;
-        self.content.selection(if compacted { History::Current } else { History::All }).history
+        let will_compact = self.bump_revision == Bump::AUTO || self.mark_compacted;
+        self.content.selection(if will_compact { History::Current } else { History::All }).history
     }
 
-    /// The database of a moment is gone with what is returned, unless a restore has made it the new
-    /// one.
-    async fn open(
+    /// Resolves and opens the source. For a point in time, also returns the database built for it.
+    /// Dropping that value deletes the database, unless a restore has moved it into place.
+    async fn open_source(
         &self,
         global: &Global,
         reference: &Reference,
@@ -267,31 +284,38 @@ impl Args {
         lookup.check(reference)?;
         let resolver = &lookup.resolver;
 
-        // A dry run leaves nothing there, not even a directory.
+        // A dry run must not create anything at the target, not even a directory.
         let data_dir = (!self.dry_run).then(|| self.targets.first_dir()).transpose()?;
-        let new_file = || scratch::file_near(data_dir.as_deref());
+        let create_file = || scratch::file_near(data_dir.as_deref());
         let options = BuildOptions {
-            history: self.history(true),
-            file: &new_file,
+            history: self.history_to_keep(true),
+            file: &create_file,
             progress: &resolver.progress,
         };
-        let began = Instant::now();
+
+        let started_at = Instant::now();
         let Resolution { result, mut notices, .. } = resolver.build(reference, options).await;
+
         let opened = async {
             let skip_hash_check = self.skip_hash_check;
-            let Some(replay) = self.replay.options(self.own_wal()) else {
+            let Some(replay) = self.replay.options(self.source_wal_dir()) else {
                 return restore::open_source(resolver, result?, skip_hash_check).await;
             };
-            let open =
-                restore::open_with_replay(resolver, result?, skip_hash_check, &replay, &new_file);
+            let open = restore::open_with_replay(
+                resolver,
+                result?,
+                skip_hash_check,
+                &replay,
+                &create_file,
+            );
             Box::pin(open).await
         };
 
-        // After a success, the notices are printed with those of the plan.
+        // On success, the notices are printed later, together with the plan's notices.
         let (opened, built) =
             opened.await.inspect_err(|_| output::notices(&notices, global.quiet))?;
         if built.is_some() && self.dry_run {
-            let seconds = began.elapsed().as_secs_f64();
+            let seconds = started_at.elapsed().as_secs_f64();
             notices.push(NoticeKind::RestoreBuildTime.with(format!(
                 "building the database took {seconds:.1} s; the actual restore will build it again"
             )));
@@ -299,8 +323,9 @@ impl Args {
         Ok((opened.with_leading_notices(notices), built))
     }
 
-    /// When a data directory without a WAL is restored in place, `--wal-dir` is its WAL too.
-    fn own_wal(&self) -> Option<&Path> {
+    /// Returns `--wal-dir` if it is also the source's WAL directory, which is the case when a data
+    /// directory without a WAL is restored in place.
+    fn source_wal_dir(&self) -> Option<&Path> {
         let source = self.file.as_ref()?.canonicalize().ok()?;
         let is_in_place = source == self.targets.data_dir.as_ref()?.canonicalize().ok()?;
         self.targets
@@ -309,16 +334,17 @@ impl Args {
             .filter(|_| is_in_place && !source.join("member/wal").exists())
     }
 
-    fn wanted(
+    /// Builds the restore engine's options from the flags and the resolved members.
+    fn build_options(
         &self,
         command: String,
         history: History,
         Members { cluster, targets, .. }: Members,
-        reached: Option<Revision>,
+        highest_replaced: Option<Revision>,
     ) -> Result<RestoreOptions> {
         let mut bump = self.bump_revision;
         if let Bump::Auto { highest_seen, .. } = &mut bump {
-            *highest_seen = reached;
+            *highest_seen = highest_replaced;
         }
         Ok(RestoreOptions {
             target_version: self.target_version,
@@ -333,6 +359,7 @@ impl Args {
     }
 }
 
+/// Returns `true` if the replay left the source's data as it was.
 fn is_unchanged_source(salvage: &Salvage) -> bool {
     matches!(salvage.base, SalvageBase::Database | SalvageBase::Snapshot)
         && salvage.revision == salvage.base_revision

@@ -1,4 +1,4 @@
-//! `etcdr snapshot …`: the commands about single snapshots, one file each.
+//! `etcdr snapshot`: the subcommands that work on individual snapshots, with one file each.
 
 mod delete;
 mod export;
@@ -19,7 +19,7 @@ use crate::failure::Result;
 use crate::layers::Layers;
 use crate::options::Global;
 
-pub(super) use import::store;
+pub(super) use import::import_file;
 pub(super) use save::{StoringFlags, save_once};
 
 #[derive(Debug, Subcommand)]
@@ -37,12 +37,12 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// What was typed for the command alone, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
+    /// Adds the subcommand's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
         match self {
-            Self::Save(args) => args.layer(over),
-            Self::Import(args) => args.layer(over),
-            Self::Delete(args) => args.layer(over),
+            Self::Save(args) => args.layer(overrides),
+            Self::Import(args) => args.layer(overrides),
+            Self::Delete(args) => args.layer(overrides),
             _ => {}
         }
     }

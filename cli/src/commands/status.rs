@@ -1,4 +1,4 @@
-//! `etcdr status`: shows the report of a running agent, once or again and again.
+//! `etcdr status`: prints the status report of a running agent, once or continuously.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,7 +22,7 @@ mod brief;
 mod clusters;
 mod without_agent;
 
-/// Where an agent listens when nothing else is configured.
+/// The agent's admin address if none is configured.
 const DEFAULT_SOCKET: &str = "unix:///run/etcdr/agent.sock";
 
 /// Show potential data loss, and agent and cluster health
@@ -75,8 +75,8 @@ pub(in crate::commands) struct AgentFiles {
 }
 
 impl AgentFiles {
-    /// Connects to the agent that was named, else to the socket of the configuration, else to the
-    /// usual one.
+    /// Connects to the agent at `address` if given, or else to the Unix socket in the
+    /// configuration, or else to the default socket.
     pub(in crate::commands) async fn connect(
         &self,
         address: Option<&str>,
@@ -95,11 +95,12 @@ impl AgentFiles {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let asks_agent = global.settings.config.has_etcd() || self.agent.is_some();
-        if self.clusters.all_clusters || !asks_agent {
-            let ask = async || self.clusters.report(global).await;
-            return self.show(global, &stop, ask, clusters::human).await;
+        let queries_agent = global.settings.config.has_etcd() || self.agent.is_some();
+        if self.clusters.all_clusters || !queries_agent {
+            let fetch_report = async || self.clusters.report(global).await;
+            return self.print_reports(global, &stop, fetch_report, clusters::render_text).await;
         }
+
         let client = match self.files.connect(self.agent.as_deref(), global).await {
             Ok(client) => client,
             Err(error) => {
@@ -107,63 +108,66 @@ impl Args {
                 return Err(error);
             }
         };
-        let ask = async || {
+
+        let fetch_report = async || {
             let report = client.status().await?;
-            let code = match health_of(&report).level {
+            let code = match overall_health(&report).level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
                 HealthLevel::Lost => ExitCode::Failed,
             };
             Ok((report, code))
         };
-        self.show(global, &stop, ask, human).await
+        self.print_reports(global, &stop, fetch_report, render_text).await
     }
 
-    /// Prints a report once, or again and again.
-    async fn show<T: Named + Serialize + DeserializeOwned>(
+    /// Fetches and prints a report once, or repeatedly with `--watch`.
+    async fn print_reports<T: Named + Serialize + DeserializeOwned>(
         &self,
         global: &Global,
         stop: &StopFlag,
-        ask: impl AsyncFn() -> Result<(T, ExitCode)>,
-        human: fn(&T) -> String,
+        fetch_report: impl AsyncFn() -> Result<(T, ExitCode)>,
+        render_text: fn(&T) -> String,
     ) -> Result<ExitCode> {
         loop {
-            let (report, code) = ask().await?;
+            let (report, code) = fetch_report().await?;
             if self.watch.is_some() && global.output == OutputFormat::Table {
                 output::erase()?;
             }
             match self.watch {
-                Some(_) => output::print_on(global.output, report, human)?,
-                None => output::print(global.output, report, human)?,
+                Some(_) => output::print_on(global.output, report, render_text)?,
+                None => output::print(global.output, report, render_text)?,
             }
+
             match self.watch {
-                Some(pause) if !stop.is_raised() => tokio::time::sleep(pause).await,
+                Some(interval) if !stop.is_raised() => tokio::time::sleep(interval).await,
                 _ => return Ok(code),
             }
         }
     }
 }
 
-/// Where a line that is too long goes on.
-const HANG: usize = 21;
+/// The column at which values start, and to which their wrapped lines are indented.
+const VALUE_COLUMN: usize = 21;
 
-/// What the agent says of itself in short; an older one leaves that to us.
-fn health_of(report: &StatusReport) -> Health {
+/// Returns the overall health in the report, or computes it if the agent is too old to report it.
+fn overall_health(report: &StatusReport) -> Health {
     report.health.clone().unwrap_or_else(|| health(report, None))
 }
 
-fn human(report: &StatusReport) -> String {
+fn render_text(report: &StatusReport) -> String {
     match table::width() {
-        Some(columns) => brief::brief(report, &health_of(report), columns),
-        None => whole(report),
+        Some(columns) => brief::render(report, &overall_health(report), columns),
+        None => render_full(report),
     }
 }
 
-fn whole(report: &StatusReport) -> String {
-    let health = health_of(report);
+/// Renders the complete report, for `--wide` or when stdout is not a terminal.
+fn render_full(report: &StatusReport) -> String {
+    let health = overall_health(report);
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
-        data_loss(&health),
+        data_loss_line(&health),
         format!("cluster              {}", report.cluster),
         format!("agent                {} {}, started {started}", report.agent, report.version),
     ];
@@ -175,12 +179,13 @@ fn whole(report: &StatusReport) -> String {
             [] => "NONE: snapshots are not encrypted".to_owned(),
             list => list.join(", "),
         };
-        lines.push(prose::hanging(&format!("encrypted to         {list}"), HANG));
+        lines.push(prose::hanging(&format!("encrypted to         {list}"), VALUE_COLUMN));
     }
     if let Some(id) = report.cluster_id {
         lines.push(format!("etcd cluster         {id}"));
     }
-    lines.push(format!("latest snapshot      {}", newest(report)));
+
+    lines.push(format!("latest snapshot      {}", describe_latest_snapshot(report)));
     if let Some(id) = report.newest.id {
         lines.push(format!("                     {id}"));
     }
@@ -188,37 +193,40 @@ fn whole(report: &StatusReport) -> String {
         [] => "yes".to_owned(),
         reasons => format!("NO: {}", reasons.join("; ")),
     };
-    lines.push(prose::hanging(&format!("ready to save        {ready}"), HANG));
+    lines.push(prose::hanging(&format!("ready to save        {ready}"), VALUE_COLUMN));
     if let Some(quorum) = &report.quorum {
         let text =
             quorum.responding().filter(|_| quorum.held).unwrap_or_else(|| quorum.to_string());
         lines.push(format!("quorum               {text}"));
     }
-    lines.extend(stored(report));
-    lines.extend(report.stream.as_ref().map(|stream| changes(stream, report.at)));
-    lines.extend(checks(report));
+
+    lines.extend(storage_lines(report));
+    lines.extend(report.stream.as_ref().map(|stream| archive_line(stream, report.at)));
+    lines.extend(check_lines(report));
     if let Some(capture) = &report.capture {
         lines.push(format!("saving a snapshot    started {}", relative(capture.since, report.at)));
     }
+
     lines.push(String::new());
-    lines.push(members(report));
+    lines.push(members_table(report));
     lines.push(String::new());
-    lines.push(schedules(report));
+    lines.push(schedules_table(report));
     if !report.copies.is_empty() {
         lines.push(String::new());
-        lines.push(copies(report));
+        lines.push(replicas_table(report));
     }
+
     lines.push(String::new());
-    for one in brief::others(report, &health) {
-        lines.push(prose::labelled(&brief::labelled(one)));
-        lines.push(prose::labelled(&format!("  next: {}", one.next)));
+    for warning in brief::other_warnings(report, &health) {
+        lines.push(prose::labelled(&brief::warning_line(warning)));
+        lines.push(prose::labelled(&format!("  next: {}", warning.next)));
     }
-    lines.extend(brief::verdict(&health, report));
+    lines.extend(brief::verdict_lines(&health, report));
     lines.join("\n")
 }
 
-/// The number and size of the stored snapshots.
-fn stored(report: &StatusReport) -> Vec<String> {
+/// Renders the number and size of the stored snapshots.
+fn storage_lines(report: &StatusReport) -> Vec<String> {
     let Some(stored) = &report.stored else { return Vec::new() };
     let snapshots = counted(stored.snapshots, "snapshot");
     let mut lines =
@@ -228,18 +236,18 @@ fn stored(report: &StatusReport) -> Vec<String> {
         let count = counted(stored.unlisted_images, "object");
         let size = output::bytes(stored.unlisted_bytes);
         let text = format!("plus {size} in {count} of deleted or unfinished snapshots");
-        lines.push(format!("{:HANG$}{text}", ""));
+        lines.push(format!("{:VALUE_COLUMN$}{text}", ""));
     }
     lines
 }
 
-/// The first line of the status: what would be lost if etcd failed now.
-fn data_loss(health: &Health) -> String {
-    prose::hanging(&format!("potential data loss  {}", health.loss), HANG)
+/// Renders the first line of the status: the data that would be lost if etcd failed now.
+fn data_loss_line(health: &Health) -> String {
+    prose::hanging(&format!("potential data loss  {}", health.loss), VALUE_COLUMN)
 }
 
-/// The state of the change archive.
-fn changes(stream: &StreamStatus, now: DateTime<Utc>) -> String {
+/// Renders the state of the change archive.
+fn archive_line(stream: &StreamStatus, now: DateTime<Utc>) -> String {
     let text = match (&stream.error, stream.until) {
         (Some(error), None) => format!("FAILING: {error}"),
         (Some(error), Some(until)) => format!(
@@ -248,59 +256,65 @@ fn changes(stream: &StreamStatus, now: DateTime<Utc>) -> String {
         ),
         (None, None) => "unknown so far".to_owned(),
         (None, Some(until)) => {
-            let late = (now - until).num_seconds().max(0).unsigned_abs();
-            format!("active, {} behind", span(late))
+            let lag_seconds = (now - until).num_seconds().max(0).unsigned_abs();
+            format!("active, {} behind", span(lag_seconds))
         }
     };
-    prose::hanging(&format!("change archive       {text}"), HANG)
+    prose::hanging(&format!("change archive       {text}"), VALUE_COLUMN)
 }
 
-/// What was looked at, and when.
-fn checks(report: &StatusReport) -> Vec<String> {
+/// Renders the latest verification, consistency check and drill, and the quota usage.
+fn check_lines(report: &StatusReport) -> Vec<String> {
     let mut lines = Vec::new();
-    if let Some(seen) = &report.last_verify {
-        let result =
-            seen.failure.as_deref().map_or("passed".into(), |why| format!("DAMAGED: {why}"));
-        let when = relative(seen.at, report.at);
-        let line = format!("last verification    {result}, level {}, {when}", seen.level);
-        lines.push(prose::hanging(&line, HANG));
+    if let Some(verification) = &report.last_verify {
+        let result = verification
+            .failure
+            .as_deref()
+            .map_or("passed".into(), |cause| format!("DAMAGED: {cause}"));
+        let when = relative(verification.at, report.at);
+        let line = format!("last verification    {result}, level {}, {when}", verification.level);
+        lines.push(prose::hanging(&line, VALUE_COLUMN));
     }
-    if let Some(at) = report.compared_at {
-        let when = relative(at, report.at);
+    if let Some(time) = report.compared_at {
+        let when = relative(time, report.at);
         lines.push(format!("consistency check    last full check {when}"));
     }
     if let Some(drills) = &report.drills {
         let line = format!("restore drills       {}", proven(drills, report.at));
-        lines.push(prose::hanging(&line, HANG));
+        lines.push(prose::hanging(&line, VALUE_COLUMN));
     }
-    lines.extend(quota(report));
+    lines.extend(quota_line(report));
     lines
 }
 
-/// The size of the database against its quota, with the time that is left.
-fn quota(report: &StatusReport) -> Option<String> {
+/// Renders the database size relative to its quota, and the estimated time until it is full.
+fn quota_line(report: &StatusReport) -> Option<String> {
     let usage = report.quota.as_ref();
     let usage = usage
-        .map(|seen| format!("{} of {}, ", output::bytes(seen.size), output::bytes(seen.quota)));
+        .map(|quota| format!("{} of {}, ", output::bytes(quota.size), output::bytes(quota.quota)));
 
     let state = if report.refuses_writes() {
         format!("WRITES ARE REJECTED: run {}", Subcommand::Recover.args(["--reclaim-space"]))
     } else {
-        let left = report.quota.as_ref()?.seconds_left;
-        left.map_or("no forecast".to_owned(), |left| format!("full in {}", span(left)))
+        let seconds_left = report.quota.as_ref()?.seconds_left;
+        seconds_left.map_or("no forecast".to_owned(), |seconds_left| {
+            format!("full in {}", span(seconds_left))
+        })
     };
     Some(prose::hanging(
         &format!("quota                {}{state}", usage.unwrap_or_default()),
-        HANG,
+        VALUE_COLUMN,
     ))
 }
 
-fn newest(report: &StatusReport) -> String {
+/// Describes the age of the latest snapshot relative to the target age.
+fn describe_latest_snapshot(report: &StatusReport) -> String {
     let target = span(report.newest.target_age_seconds);
     let secondary = report.newest.repository.as_ref();
     if secondary.is_none() && report.store.as_ref().is_some_and(|store| store.gone) {
         return "NONE: the repository is gone".to_owned();
     }
+
     match (&report.newest.id, report.newest.age_seconds) {
         (Some(_), Some(age)) => {
             let verdict = match &report.newest.went_back_from {
@@ -308,8 +322,8 @@ fn newest(report: &StatusReport) -> String {
                 Some(_) => "BUT THE REVISION WAS ROLLED BACK",
                 None => "within target",
             };
-            let place = secondary.map(|name| format!(" in {name}")).unwrap_or_default();
-            format!("{} ago{place}, {verdict} ({target})", span(age))
+            let location = secondary.map(|name| format!(" in {name}")).unwrap_or_default();
+            format!("{} ago{location}, {verdict} ({target})", span(age))
         }
         (Some(_), None) => format!("AGE UNKNOWN: a clock was wrong (target {target})"),
         _ if report.stored.is_none() => format!("unknown so far (target {target})"),
@@ -317,59 +331,70 @@ fn newest(report: &StatusReport) -> String {
     }
 }
 
-fn members(report: &StatusReport) -> String {
-    let row = |one: &MemberStatus| {
-        let own = if one.own { " (local)" } else { "" };
-        let name = if one.name.is_empty() { "-" } else { &one.name };
-        let state = match one {
-            one if !one.answered => "unreachable",
-            one if one.dissents => "HASH MISMATCH",
-            one if one.leader => "leader",
-            one if one.learner => "learner",
-            _ => "follower",
+fn members_table(report: &StatusReport) -> String {
+    let row = |member: &MemberStatus| {
+        let local_marker = if member.own { " (local)" } else { "" };
+        let name = if member.name.is_empty() { "-" } else { &member.name };
+        let state = if !member.answered {
+            "unreachable"
+        } else if member.dissents {
+            "HASH MISMATCH"
+        } else if member.leader {
+            "leader"
+        } else if member.learner {
+            "learner"
+        } else {
+            "follower"
         };
         [
-            format!("{name}{own}"),
-            one.id.to_string(),
+            format!("{name}{local_marker}"),
+            member.id.to_string(),
             state.to_owned(),
-            one.version.clone().unwrap_or_else(|| "-".to_owned()),
-            one.db_size.map_or("-".to_owned(), output::bytes),
-            one.db_size_in_use.map_or("-".to_owned(), output::bytes),
+            member.version.clone().unwrap_or_else(|| "-".to_owned()),
+            member.db_size.map_or("-".to_owned(), output::bytes),
+            member.db_size_in_use.map_or("-".to_owned(), output::bytes),
         ]
     };
+
     let columns =
         [("MEMBER", 0), ("ID", 2), ("STATE", 0), ("VERSION", 3), ("DATABASE", 1), ("IN USE", 4)];
     output::table(columns, &report.members.iter().map(row).collect::<Vec<_>>())
 }
 
-fn copies(report: &StatusReport) -> String {
-    let rows = report.copies.iter().map(|one| {
-        let state = match one {
-            one if one.lag_seconds > one.within_seconds => "BEHIND".to_owned(),
-            one if one.error.is_some() => "ERROR".to_owned(),
-            one if one.missing > 0 => format!("{} to copy", one.missing),
-            _ => "up to date".to_owned(),
+fn replicas_table(report: &StatusReport) -> String {
+    let rows = report.copies.iter().map(|replica| {
+        let state = if replica.lag_seconds > replica.within_seconds {
+            "BEHIND".to_owned()
+        } else if replica.error.is_some() {
+            "ERROR".to_owned()
+        } else if replica.missing > 0 {
+            format!("{} to copy", replica.missing)
+        } else {
+            "up to date".to_owned()
         };
-        let newest = one.newest.map_or("-".to_owned(), |id| relative(id.time(), report.at));
-        let waits = if one.lag_seconds > 0 { span(one.lag_seconds) } else { "-".to_owned() };
-        let changes = one.changes_until.map_or("-".to_owned(), |at| relative(at, report.at));
-        [one.repository.clone(), state, newest, waits, changes]
+        let newest = replica.newest.map_or("-".to_owned(), |id| relative(id.time(), report.at));
+        let lag = if replica.lag_seconds > 0 { span(replica.lag_seconds) } else { "-".to_owned() };
+        let archived_until =
+            replica.changes_until.map_or("-".to_owned(), |time| relative(time, report.at));
+        [replica.repository.clone(), state, newest, lag, archived_until]
     });
+
     let columns = [("REPLICA", 0), ("STATE", 0), ("LATEST", 1), ("LAG", 2), ("ARCHIVED UNTIL", 2)];
     output::table(columns, &rows.collect::<Vec<_>>())
 }
 
-fn schedules(report: &StatusReport) -> String {
-    let rows = report.schedules.iter().map(|one| {
-        let next = match one.next {
-            _ if one.paused_for_all.is_some() => "paused for all agents".to_owned(),
-            _ if one.paused => "paused".to_owned(),
+fn schedules_table(report: &StatusReport) -> String {
+    let rows = report.schedules.iter().map(|schedule| {
+        let next = match schedule.next {
+            _ if schedule.paused_for_all.is_some() => "paused for all agents".to_owned(),
+            _ if schedule.paused => "paused".to_owned(),
             None => "never".to_owned(),
             Some(next) => relative(next, report.at),
         };
-        let last = one.last.map_or("-".to_owned(), |last| relative(last, report.at));
-        [one.name.clone(), one.cron.clone(), next, last]
+        let last = schedule.last.map_or("-".to_owned(), |last| relative(last, report.at));
+        [schedule.name.clone(), schedule.cron.clone(), next, last]
     });
+
     let columns = [("SCHEDULE", 0), ("CRON", 2), ("NEXT", 0), ("LAST SNAPSHOT", 1)];
     output::table(columns, &rows.collect::<Vec<_>>())
 }

@@ -1,4 +1,4 @@
-//! `etcdr stream`: what is archived between the snapshots.
+//! `etcdr stream`: manages the change archive, which records the changes between snapshots.
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Error, Gaps, MomentName, SurveyedHistory};
@@ -29,18 +29,18 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
+    /// Adds the subcommand's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
         match self {
-            Self::Run(args) => args.layer(over),
-            Self::Fold(args) => args.layer(over),
+            Self::Run(args) => args.layer(overrides),
+            Self::Fold(args) => args.layer(overrides),
             Self::Status | Self::History(_) => {}
         }
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         match self {
-            Self::Status => status(global).await,
+            Self::Status => print_status(global).await,
             Self::Run(args) => args.run(global, stop).await,
             Self::History(args) => args.run(global).await,
             Self::Fold(args) => args.run(global, stop).await,
@@ -48,30 +48,37 @@ impl Command {
     }
 }
 
-async fn status(global: &Global) -> Result<ExitCode> {
-    let (repository, cluster) = (global.open().await?, &global.cluster);
+/// Prints the ranges that the change archive covers, and checks that `now` can be restored.
+async fn print_status(global: &Global) -> Result<ExitCode> {
+    let repository = global.open().await?;
+    let cluster = &global.cluster;
     let histories = archive::survey(&repository, cluster).await?;
     let parts = histories.iter().flat_map(SurveyedHistory::parts).collect();
     let hashed = histories.last().and_then(SurveyedHistory::hashed);
     let Gaps { missing: gaps, restored } = Gaps::of_revisions(&histories);
-    let at = context::now();
-    let report = StreamReport { cluster: cluster.clone(), at, parts, gaps, restored, hashed };
+    let now = context::now();
+    let report = StreamReport { cluster: cluster.clone(), at: now, parts, gaps, restored, hashed };
+
     let memory = Memory::of(&global.settings);
-    let gone = memory.missing_changes(&repository, cluster, report.at).await?;
-    let say_gone = || gone.iter().for_each(|gone| output::notice(&gone.notice()));
+    let missing_changes = memory.missing_changes(&repository, cluster, report.at).await?;
+    let warn_about_missing =
+        || missing_changes.iter().for_each(|missing| output::notice(&missing.notice()));
+
     if report.parts.is_empty() {
-        // The name may be a slip of the pen.
+        // The archive may appear empty because the cluster name is misspelled.
         repository.require_cluster(cluster).await?;
-        output::print(global.output, report, human)?;
-        say_gone();
+        output::print(global.output, report, render_text)?;
+        warn_about_missing();
         return Ok(ExitCode::Warnings);
     }
-    output::print(global.output, report, human)?;
-    say_gone();
-    // What is archived is of no use without a snapshot before it.
+
+    output::print(global.output, report, render_text)?;
+    warn_about_missing();
+
+    // Archived changes can be restored only on top of an earlier snapshot.
     let identities = Identities::default();
     match finder(global, &repository, &identities).find(MomentName::Now, None).await {
-        // That was said.
+        // The missing changes were already reported above.
         Err(Error::Gone { .. }) => Ok(ExitCode::Warnings),
         Err(error) => {
             output::notice(
@@ -80,57 +87,64 @@ async fn status(global: &Global) -> Result<ExitCode> {
             );
             Ok(ExitCode::Warnings)
         }
-        Ok(_) if !gone.is_empty() => Ok(ExitCode::Warnings),
+        Ok(_) if !missing_changes.is_empty() => Ok(ExitCode::Warnings),
         Ok(_) => Ok(ExitCode::Done),
     }
 }
 
-/// Said where there is nothing.
-pub(in crate::commands) const NONE: &str = "The change archive is empty. To enable continuous \
-    backup, set `stream.enabled: true` in the agent's configuration. If it is already enabled, \
-    run `etcdr status` to find the cause.";
+/// The message printed for an empty change archive.
+pub(in crate::commands) const EMPTY_ARCHIVE_MESSAGE: &str = "The change archive is empty. To \
+    enable continuous backup, set `stream.enabled: true` in the agent's configuration. If it is \
+    already enabled, run `etcdr status` to find the cause.";
 
-/// Explains why the archive can end before the time that `etcdr status` shows. Only the agent knows
-/// that nothing has changed since the last segment.
-pub(in crate::commands) fn end_note() -> String {
+/// Returns a note on why the archive can end earlier than `etcdr status` reports. Only the agent
+/// can determine that nothing has changed since the last segment.
+pub(in crate::commands) fn archive_end_note() -> String {
     let text = "The archive advances only when etcd's data changes. To see whether it is up to \
         date, run `etcdr status`.";
     prose::hanging(text, 0)
 }
 
-fn human(report: &StreamReport) -> String {
+fn render_text(report: &StreamReport) -> String {
     let Some(newest) = report.parts.last() else {
-        return NONE.to_owned();
+        return EMPTY_ARCHIVE_MESSAGE.to_owned();
     };
+
     let age = (report.at - newest.until.unwrap_or(newest.to)).num_seconds().max(0);
-    let table = table(&report.parts);
-    let whole = match (report.gaps.as_slice(), report.restored.as_slice()) {
+    let table = render_ranges(&report.parts);
+    let continuity = match (report.gaps.as_slice(), report.restored.as_slice()) {
         ([], []) => "with no gaps",
         ([], _) => "across a restore of the cluster",
         _ => "with gaps between these ranges",
     };
+
     let gaps = report.gaps.iter().map(|(first, last)| format!("\nmissing: @r{first} to @r{last}"));
     let gaps: String = gaps.collect();
-    let hashed = report.hashed.map(|at| format!("\netcd's HashKV is recorded up to @r{at}"));
+    let hashed =
+        report.hashed.map(|revision| format!("\netcd's HashKV is recorded up to @r{revision}"));
     let hashed = hashed.unwrap_or_default();
-    format!("archived up to {age} s ago, {whole}\n{table}{gaps}{hashed}\n{}", end_note())
+    format!(
+        "archived up to {age} s ago, {continuity}\n{table}{gaps}{hashed}\n{}",
+        archive_end_note()
+    )
 }
 
-/// What is archived without a gap, a row each.
-pub(in crate::commands) fn table(parts: &[StreamPart]) -> String {
-    let time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
+/// Renders a table with one row for each gapless range of archived revisions.
+pub(in crate::commands) fn render_ranges(parts: &[StreamPart]) -> String {
+    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
     let rows: Vec<[String; 5]> = parts
         .iter()
         .map(|part| {
             [
                 format!("@r{}", part.first),
                 format!("@r{}", part.last),
-                time(part.from),
-                time(part.to),
+                format_time(part.from),
+                format_time(part.to),
                 part.history.to_string(),
             ]
         })
         .collect();
+
     let columns = [("FROM", 0), ("TO", 0), ("START (UTC)", 2), ("END (UTC)", 1), ("TIMELINE", 3)];
     output::table(columns, &rows)
 }

@@ -13,9 +13,9 @@ pub(crate) fn suggest(error: &clap::Error) -> Option<CliError> {
         return None;
     }
     let unknown = error.get(ContextKind::InvalidSubcommand)?.to_string();
-    let advice = advice(&unknown)?;
+    let advice = advice_for(&unknown)?;
 
-    // `etcdr key get` is not a guess at `etcdr snapshot get`.
+    // Suggest only for top-level commands: `etcdr key get` does not mean `etcdr snapshot get`.
     let program = Cli::command();
     let mut earlier_words = std::env::args_os().skip(1).take_while(|word| *word != *unknown);
     if earlier_words.any(|word| program.find_subcommand(word).is_some()) {
@@ -24,7 +24,9 @@ pub(crate) fn suggest(error: &clap::Error) -> Option<CliError> {
     Some(CliError::usage(format!("unrecognized subcommand '{unknown}'"), advice))
 }
 
-fn advice(unknown: &str) -> Option<Message> {
+/// Returns the commands to suggest for an unknown subcommand, or `None` if it is not a common
+/// guess.
+fn advice_for(unknown: &str) -> Option<Message> {
     Some(match unknown {
         "backup" => message![
             "Run ",

@@ -1,4 +1,4 @@
-//! `etcdr timeline`: which moments can be restored.
+//! `etcdr timeline`: lists the recovery points of a cluster.
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::{archive, drill_reports, timeline};
@@ -23,24 +23,32 @@ pub(super) struct Args {}
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         note_newer_secondary(global).await;
-        let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
+
+        let repository = global.open().await?;
+        let cluster = &global.cluster;
+        let now = context::now();
         let (mut periods, _) = timeline::read(&global.settings, &repository, now).await?;
-        let most = drill_reports::MOST;
-        match drill_reports::of_cluster(&global.settings, &repository, cluster, most, now).await {
+
+        let max_reports = drill_reports::MOST;
+        match drill_reports::of_cluster(&global.settings, &repository, cluster, max_reports, now)
+            .await
+        {
             Ok(drills) => archive::note_drills(&mut periods, &drills.history),
             Err(error) => output::notice(
                 &NoticeKind::MetadataUnreadable
                     .with(format!("cannot read the drill reports: {error}")),
             ),
         }
+
         let code = if periods.is_empty() { ExitCode::Warnings } else { ExitCode::Done };
         let report = TimelineReport { cluster: cluster.clone(), at: now, periods };
-        output::print(global.output, report, human)?;
+        output::print(global.output, report, render_text)?;
         Ok(code)
     }
 }
 
-/// The timeline shows one repository, but `now` may refer to another one.
+/// Prints a note if a replica has newer recovery points. The timeline shows only one repository,
+/// but `now` may refer to another one.
 async fn note_newer_secondary(global: &Global) {
     let resolver = Lookup::new(global, MomentFlags::default()).resolver;
     let Some(name) = resolver.select(&SnapshotName::now()).await.secondary else { return };
@@ -50,33 +58,41 @@ async fn note_newer_secondary(global: &Global) {
     output::notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
 }
 
-fn human(report: &TimelineReport) -> String {
+fn render_text(report: &TimelineReport) -> String {
     if report.periods.is_empty() {
         return format!("cluster {} has no recovery points", report.cluster);
     }
+
     let ids = ShortIds::of(report.periods.iter().flat_map(|period| &period.snapshots));
-    let last = report.periods.last().map(|last| last.to);
-    let row = |period| row(period, &ids, last);
-    let rows: Vec<_> = report.periods.iter().map(row).collect();
+    let timeline_end = report.periods.last().map(|last| last.to);
+    let rows: Vec<_> =
+        report.periods.iter().map(|period| period_row(period, &ids, timeline_end)).collect();
+
     let columns = [("FROM (UTC)", 0), ("TO", 0), ("REVISIONS", 1), ("RECOVERY POINTS", 0)];
     let table = output::table(columns, &rows);
     match report.periods.last().map(|last| last.kind) {
-        Some(PeriodKind::Changes) => format!("{table}\n{}", super::stream::end_note()),
+        Some(PeriodKind::Changes) => format!("{table}\n{}", super::stream::archive_end_note()),
         _ => table,
     }
 }
 
-fn row(period: &TimelinePeriod, ids: &ShortIds, last: Option<DateTime<Utc>>) -> [String; 4] {
-    let time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
+/// Returns the table row for a period. `timeline_end` is the end time of the last period.
+fn period_row(
+    period: &TimelinePeriod,
+    ids: &ShortIds,
+    timeline_end: Option<DateTime<Utc>>,
+) -> [String; 4] {
+    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
     let revisions = match (period.first, period.last) {
         (Some(first), Some(last)) if first == last => format!("@r{first}"),
         (Some(first), Some(last)) => format!("@r{first} to @r{last}"),
         _ => String::new(),
     };
-    let (to, what) = match period.kind {
+
+    let (to, description) = match period.kind {
         PeriodKind::Snapshot => {
-            let shown = period.snapshots.first().map(|id| ids.shown(id)).unwrap_or_default();
-            (String::new(), format!("snapshot {shown}"))
+            let short_id = period.snapshots.first().map(|id| ids.shown(id)).unwrap_or_default();
+            (String::new(), format!("snapshot {short_id}"))
         }
         PeriodKind::Changes => {
             let held: Vec<_> = period.held.iter().map(|held| format!("@r{held}")).collect();
@@ -85,25 +101,28 @@ fn row(period: &TimelinePeriod, ids: &ShortIds, last: Option<DateTime<Utc>>) -> 
             } else {
                 format!("; held: {}", held.join(", "))
             };
-            // So that the time has the last change, too, when it is typed.
-            let to = if Some(period.to) == last {
-                time(period.to)
+            // Earlier periods end with milliseconds, so that restoring to the printed time includes
+            // the period's last change.
+            let to = if Some(period.to) == timeline_end {
+                format_time(period.to)
             } else {
                 period.to.format("%Y-%m-%d %H:%M:%S%.3f").to_string()
             };
             (to, format!("any point in time{held}"))
         }
         PeriodKind::Gap if period.first.is_some() => {
-            (time(period.to), "by revision only, not by time".to_owned())
+            (format_time(period.to), "by revision only, not by time".to_owned())
         }
-        PeriodKind::Gap if period.set_back => {
-            (time(period.to), "snapshots only: etcd's data was rolled back or replaced".to_owned())
-        }
+        PeriodKind::Gap if period.set_back => (
+            format_time(period.to),
+            "snapshots only: etcd's data was rolled back or replaced".to_owned(),
+        ),
         PeriodKind::Gap => {
-            (time(period.to), "snapshots only: gap in the change archive".to_owned())
+            (format_time(period.to), "snapshots only: gap in the change archive".to_owned())
         }
     };
+
     // The newest drill comes first.
     let drilled = period.drilled.first().map(|revision| format!("; drilled: @r{revision}"));
-    [time(period.from), to, revisions, what + &drilled.unwrap_or_default()]
+    [format_time(period.from), to, revisions, description + &drilled.unwrap_or_default()]
 }

@@ -104,9 +104,9 @@ pub(super) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.etcd.layer(over);
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.etcd.layer(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -115,18 +115,18 @@ impl Args {
             return undo::run(global, host.as_ref(), receipt, self.yes).await;
         }
 
-        let encryption = objects::encryption_config_or_of_host(
+        let encryption = objects::read_encryption_config_or_default(
             self.encryption_config.as_deref(),
             host.as_ref(),
         )?;
         let destination = self.transfer.destination()?;
         let request = if self.transfer.has_input() {
             let objects = self.transfer.read(global).await?;
-            Request { objects, code: ExitCode::Done, pinned: None }
+            Request { objects, code: ExitCode::Done, pinned_command: None }
         } else {
             source::read(&self, global, &encryption).await?
         };
-        let code = objects::say_unread(&request.objects.unread, request.code);
+        let code = objects::warn_about_unreadable(&request.objects.unread, request.code);
 
         let has_warnings = match destination {
             Some(destination) => destination.export(global, request).await?,
@@ -138,12 +138,13 @@ impl Args {
         Ok(exit_code::with_warnings(code, has_warnings))
     }
 
-    /// Runs the preflight, and with `--yes` the writes. Returns whether there were warnings.
+    /// Runs the preflight checks and, with `--yes`, writes the objects. Returns `true` if there
+    /// were warnings.
     async fn restore(
         &self,
         global: &Global,
         etcd: &Connection,
-        Request { objects, pinned, .. }: &Request,
+        Request { objects, pinned_command, .. }: &Request,
         encryption: &EncryptionConfig,
         stop: &StopFlag,
     ) -> Result<bool> {
@@ -152,39 +153,43 @@ impl Args {
         let request = undelete::Request { objects, client, status, options, encryption };
         let (plan, mut report) = request.plan(output::notice).await?.map_err(rejection_error)?;
 
-        let mut ended = Ok(());
+        let mut completion = Ok(());
         if !self.yes {
-            report.pinned_command = pinned.clone().map(|command| with_yes(command).to_string());
+            report.pinned_command =
+                pinned_command.clone().map(|command| with_yes(command).to_string());
         } else if plan.lost.is_empty() {
             report.back = Some(0);
             report.revision_before = Some(status.revision);
         } else {
             let store = ReceiptStore::begin(global, self, etcd, &plan, &report)?;
-            // After a signal, the requests in flight are awaited, so that the receipt is accurate.
+            // After a signal, wait for the requests in flight, so that the receipt is accurate.
             drop(stop.wind_up(signals::WIND_UP));
             let mut outcome = plan.carry_out(client, stop).await;
-            let watched = self.watch(global, etcd, &mut outcome, encryption, stop).await;
+            let watch_result =
+                self.watch_restored(global, etcd, &mut outcome, encryption, stop).await;
             report = store.finish(&plan, report, &outcome);
-            ended = check_complete(&plan, outcome, stop).and(watched);
+            completion = check_complete(&plan, outcome, stop).and(watch_result);
         }
 
         let has_warnings = plan.lost.is_empty() || report.has_warnings();
         // A user on another host cannot open the receipt, and needs all undo commands.
-        let human = |report: &_| render::report(report, self.transfer.reads_stdin());
+        let render_text = |report: &_| render::restore_report(report, self.transfer.reads_stdin());
         if self.prints_receipt() {
-            output::print_on_stderr(report, human);
+            output::print_on_stderr(report, render_text);
         } else {
-            output::print(global.output, report, human)?;
+            output::print(global.output, report, render_text)?;
         }
-        ended?;
+        completion?;
         Ok(has_warnings)
     }
 
+    /// Returns `true` if the receipt goes to stdout (`--receipt -`).
     fn prints_receipt(&self) -> bool {
-        self.receipt.as_deref().is_some_and(transfer::is_dash)
+        self.receipt.as_deref().is_some_and(transfer::is_stdio)
     }
 
-    async fn watch(
+    /// Watches the restored objects for the `--watch` duration, in case a controller deletes them.
+    async fn watch_restored(
         &self,
         global: &Global,
         etcd: &Connection,
@@ -195,7 +200,7 @@ impl Args {
         let Span(duration) = self.watch;
         let count = outcome.kubernetes_objects().len();
         if count > 0 && duration > Duration::ZERO && !global.quiet {
-            output::say(format!("watching {} for {}", render::objects(count), self.watch));
+            output::say(format!("watching {} for {}", render::object_count(count), self.watch));
         }
 
         outcome.confirm(&etcd.client, duration, encryption, stop).await.map_err(|error| CliError {
@@ -207,12 +212,14 @@ impl Args {
     }
 }
 
+/// Adds `--yes` to a command, before any `--` separator.
 fn with_yes(mut command: SuggestedCommand) -> SuggestedCommand {
     let end_of_flags = command.args.iter().position(|word| word == "--");
     command.args.insert(end_of_flags.unwrap_or(command.args.len()), "--yes".to_owned());
     command
 }
 
+/// Returns the error for a request that the preflight checks rejected.
 fn rejection_error(rejection: Rejection) -> CliError {
     let safe = "Nothing was changed.".into();
     match rejection {
@@ -243,16 +250,18 @@ fn rejection_error(rejection: Rejection) -> CliError {
     }
 }
 
-/// Fails if etcd or a signal ended the run early.
+/// Returns an error if a failed write or a signal ended the run early.
 fn check_complete(plan: &Plan, outcome: Outcome<'_>, stop: &StopFlag) -> Result<(), CliError> {
-    let again = "Run the same command again to write the remaining objects.";
+    let retry_advice = "Run the same command again to write the remaining objects.";
     let (what, next, code) = match outcome.refused {
         Some((key, error)) => (
             format!("cannot write {}: {error}", shortened(&key)),
-            message![crate::exit::as_sentence(&error.diagnosis().advice()), " ", again],
+            message![crate::exit::as_sentence(&error.diagnosis().advice()), " ", retry_advice],
             ExitCode::Failed,
         ),
-        None if stop.is_raised() => ("interrupted".to_owned(), again.into(), ExitCode::Interrupted),
+        None if stop.is_raised() => {
+            ("interrupted".to_owned(), retry_advice.into(), ExitCode::Interrupted)
+        }
         None => return Ok(()),
     };
 

@@ -1,4 +1,4 @@
-//! `etcdr verify`: checks one snapshot or file, and shows findings and contents.
+//! `etcdr verify`: verifies a backup or a snapshot file, and prints the findings and contents.
 
 use std::path::PathBuf;
 
@@ -48,29 +48,29 @@ pub(super) struct Args {
     stream: bool,
 
     /// Verification level
-    #[arg(long, value_enum, default_value_t = Depth::Level(LevelArg::Structure))]
-    level: Depth,
+    #[arg(long, value_enum, default_value_t = VerifyDepth::Level(LevelArg::Structure))]
+    level: VerifyDepth,
 
     #[command(flatten)]
     moment: MomentFlags,
 }
 
-/// How deep `verify` can look: a drill is the last level.
+/// The value of `--level`: a verification level, or a drill as the most thorough check.
 #[derive(Debug, Clone, Copy)]
-enum Depth {
+enum VerifyDepth {
     Level(LevelArg),
     Drill,
 }
 
-impl ValueEnum for Depth {
+impl ValueEnum for VerifyDepth {
     fn value_variants<'a>() -> &'a [Self] {
-        const ALL: [Depth; 6] = [
-            Depth::Level(LevelArg::Manifest),
-            Depth::Level(LevelArg::Object),
-            Depth::Level(LevelArg::Content),
-            Depth::Level(LevelArg::Structure),
-            Depth::Level(LevelArg::Semantic),
-            Depth::Drill,
+        const ALL: [VerifyDepth; 6] = [
+            VerifyDepth::Level(LevelArg::Manifest),
+            VerifyDepth::Level(LevelArg::Object),
+            VerifyDepth::Level(LevelArg::Content),
+            VerifyDepth::Level(LevelArg::Structure),
+            VerifyDepth::Level(LevelArg::Semantic),
+            VerifyDepth::Drill,
         ];
         &ALL
     }
@@ -115,14 +115,14 @@ impl From<LevelArg> for Level {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let level = match (self.level, &self.name) {
-            (Depth::Level(level), _) if self.stream => {
+            (VerifyDepth::Level(level), _) if self.stream => {
                 return stream::verify(global, level.into()).await;
             }
-            (Depth::Level(level), _) => level.into(),
-            (Depth::Drill, Some(name)) => {
+            (VerifyDepth::Level(level), _) => level.into(),
+            (VerifyDepth::Drill, Some(name)) => {
                 return drill::verify(global, name, self.moment, stop).await;
             }
-            (Depth::Drill, None) => {
+            (VerifyDepth::Drill, None) => {
                 let next = message![
                     "To test a snapshot file, use the directory that contains it as the \
                      repository: ",
@@ -136,6 +136,7 @@ impl Args {
                 .into());
             }
         };
+
         let reference = match (&self.file, &self.name) {
             (Some(file), _) => Reference::Path(file.clone()),
             (None, Some(name)) => Reference::Name(name.clone()),
@@ -144,26 +145,27 @@ impl Args {
                 return Err(CliError::usage("nothing to verify", next).into());
             }
         };
-        let checked = check(global, &reference, self.moment, level, &stop).await;
-        let Verified { report, first_level, warned, global } =
-            checked.map_err(|failure| self.offer_keyless_level(global, failure))?;
+
+        let result = run_verification(global, &reference, self.moment, level, &stop).await;
+        let Verification { report, first_level, has_warnings, global } =
+            result.map_err(|failure| self.offer_keyless_level(global, failure))?;
         let global = &global;
 
-        let code = exit_code::with_warnings(exit_code::of_verification(&report), warned);
-        say_findings(&report.findings);
+        let code = exit_code::with_warnings(exit_code::of_verification(&report), has_warnings);
+        print_findings(&report.findings);
         if !report.ok {
-            let damaged = report.subject.parse().ok();
-            for advice in replicas::mending(global, damaged.as_slice()).await {
+            let damaged_id = report.subject.parse().ok();
+            for advice in replicas::mending(global, damaged_id.as_slice()).await {
                 output::say(advice.to_string());
             }
             output::say(" safe: Nothing was changed. Other snapshots are not affected.");
             output::say(format!(" next: {}", verify::use_another()));
         }
-        output::print(global.output, report, |report| human(report, first_level))?;
+        output::print(global.output, report, |report| render_text(report, first_level))?;
         Ok(code)
     }
 
-    /// Points to `--level object` when a stored snapshot cannot be decrypted.
+    /// Adds advice to use `--level object` if a stored snapshot could not be decrypted.
     fn offer_keyless_level(&self, global: &Global, mut failure: Failure) -> Failure {
         use etcdr_repository::Error::{NoIdentity, WrongIdentity};
 
@@ -185,31 +187,32 @@ impl Args {
     }
 }
 
-/// The result of [`check`].
-struct Verified {
+/// The result of [`run_verification`].
+struct Verification {
     report: VerifyReport,
     /// The lowest level that applies: only a snapshot has a manifest and a stored object.
     first_level: Level,
-    /// Whether resolving the name produced a warning.
-    warned: bool,
+    /// Whether resolving the snapshot name produced a warning.
+    has_warnings: bool,
     /// The settings of the repository that was checked.
     global: Global,
 }
 
-async fn check(
+/// Resolves `reference` and verifies it up to `level`.
+async fn run_verification(
     global: &Global,
     reference: &Reference,
     flags: MomentFlags,
     level: Level,
     stop: &StopFlag,
-) -> Result<Verified> {
-    let (global, reference, mut warned) = match reference {
+) -> Result<Verification> {
+    let (global, reference, mut has_warnings) = match reference {
         Reference::Name(name) => {
             files::check_level(global, level)?;
             let selected = Lookup::new(global, flags).select(name).await?;
-            let warned = selected.code() == ExitCode::Warnings;
-            check_level(&selected.global, &selected.value, flags, level).await?;
-            (selected.global, Reference::Name(selected.value), warned)
+            let has_warnings = selected.code() == ExitCode::Warnings;
+            reject_keyless_point_in_time(&selected.global, &selected.value, flags, level).await?;
+            (selected.global, Reference::Name(selected.value), has_warnings)
         }
         Reference::Path(_) => (global.clone(), reference.clone(), false),
     };
@@ -217,36 +220,40 @@ async fn check(
     let flags = if level < Level::Content { MomentFlags::SNAPSHOT_ONLY } else { flags };
     let lookup = Lookup::in_one_repository(&global, flags);
     lookup.check(&reference)?;
+
     let resolver = &lookup.resolver;
-    let file = &scratch::temporary;
-    let options = BuildOptions { history: History::All, file, progress: &resolver.progress };
+    let create_file = &scratch::temporary;
+    let options =
+        BuildOptions { history: History::All, file: create_file, progress: &resolver.progress };
     let mut resolution = resolver.build(&reference, options).await;
 
     let mut first_level = Level::Content;
     if let Ok(Source::Snapshot(..)) = resolution.result {
         first_level = Level::Manifest;
-        // The report has these as findings.
+        // Drop the notices that the report already lists as findings.
         let is_finding = |notice: &Notice| {
             notice.is(NoticeKind::SnapshotSuspect) || notice.is(NoticeKind::RevisionWentBack)
         };
         resolution.notices.retain(|notice| !is_finding(notice));
     }
+
     let report = match &resolution.result {
         Err(Error::UnusableFile { name, state: FileState::Damaged, reason }) => {
             output::notices(&resolution.notices, global.quiet);
-            unpacking_failed(name, reason, level)
+            unpack_failure_report(name, reason, level)
         }
         _ => {
             let resolved = lookup.report(&reference, resolution).await?;
-            warned |= resolved.code() == ExitCode::Warnings;
+            has_warnings |= resolved.code() == ExitCode::Warnings;
             print_hidden_checks(&resolved.notices, global.quiet);
-            resolver.verify(resolved.value, level, file, stop).await?
+            resolver.verify(resolved.value, level, create_file, stop).await?
         }
     };
-    Ok(Verified { report, first_level, warned, global })
+    Ok(Verification { report, first_level, has_warnings, global })
 }
 
-/// Prints how a point in time was checked. Other commands hide this, but here it is the result.
+/// Prints the notes on how a point in time was verified. Other commands hide them by default, but
+/// here they are part of the result.
 fn print_hidden_checks(notices: &[Notice], quiet: bool) {
     let is_check = |notice: &&Notice| {
         notice.is(NoticeKind::PitrHashVerified) || notice.is(NoticeKind::PitrChecksumsVerified)
@@ -255,8 +262,9 @@ fn print_hidden_checks(notices: &[Notice], quiet: bool) {
     checks.filter(|check| !quiet && details::hides(check)).for_each(output::notice);
 }
 
-/// Rejects the levels without a key for a point in time, whose database must be built to check it.
-async fn check_level(
+/// Rejects the levels `manifest` and `object` for a point in time, because verifying it requires
+/// building its database, which needs the decryption key.
+async fn reject_keyless_point_in_time(
     global: &Global,
     name: &SnapshotName,
     flags: MomentFlags,
@@ -281,8 +289,8 @@ async fn check_level(
     Err(CliError::usage(what, next).into())
 }
 
-/// Returns the report for another tool's file that cannot be unpacked.
-fn unpacking_failed(name: &str, reason: &str, level: Level) -> VerifyReport {
+/// Returns the report for an external snapshot that cannot be unpacked.
+fn unpack_failure_report(name: &str, reason: &str, level: Level) -> VerifyReport {
     VerifyReport {
         subject: name.to_owned(),
         level,
@@ -295,8 +303,8 @@ fn unpacking_failed(name: &str, reason: &str, level: Level) -> VerifyReport {
     }
 }
 
-/// Each finding, and once for several of a kind what to do about it.
-fn say_findings(findings: &[Finding]) {
+/// Prints each finding, with advice once after each run of findings that share a code.
+fn print_findings(findings: &[Finding]) {
     let mut findings = findings.iter().peekable();
     while let Some(finding) = findings.next() {
         let Finding { code, place, message, .. } = finding;
@@ -305,38 +313,44 @@ fn say_findings(findings: &[Finding]) {
         } else {
             output::say(format!("{code}: {place}: {message}"));
         }
-        // What the whole report ends with is not said twice.
-        let is_last = findings.peek().is_none_or(|next| next.code != finding.code);
+
+        // Skip advice that is already printed at the end of the report.
+        let is_last_of_code = findings.peek().is_none_or(|next| next.code != finding.code);
         let has_general_advice = verify::DAMAGED_KINDS.iter().any(|kind| kind.code == code);
-        if is_last && !has_general_advice {
+        if is_last_of_code && !has_general_advice {
             output::say(format!("    {}", finding.advice));
         }
     }
 }
 
-fn human(report: &VerifyReport, from: Level) -> String {
-    let asked = |level: &&Level| (from..=report.level).contains(*level);
-    // Each level is looked at when those before it have passed.
-    let mut failed = false;
-    let levels = Level::ALL.iter().filter(asked).map(|level| {
+/// Renders the result of each level from `first_level` on, the verdict, and the contents.
+fn render_text(report: &VerifyReport, first_level: Level) -> String {
+    let is_requested = |level: &&Level| (first_level..=report.level).contains(*level);
+    let mut lines = Vec::new();
+    // A level is checked only if all earlier levels have passed.
+    let mut has_failed = false;
+    for level in Level::ALL.iter().filter(is_requested) {
         let passed = report.passed.contains(level);
         let state = match passed {
             true => "ok",
-            false if failed => "skipped",
+            false if has_failed => "skipped",
             false => "FAILED",
         };
-        failed |= !passed;
-        format!("{:<10} {state}", level.name())
-    });
+        has_failed |= !passed;
+        lines.push(format!("{:<10} {state}", level.name()));
+    }
+
     let verdict = if report.ok { "valid" } else { "DAMAGED" };
-    let mut lines: Vec<String> = levels.collect();
     let revision =
         report.revision.map_or_else(String::new, |revision| format!(", revision {revision}"));
     let line = format!("{} is {verdict} at level {}{revision}", report.subject, report.level);
     lines.push(prose::hanging(&line, 2));
+
     if report.ok && report.level == Level::Structure {
         lines.push("Use --level semantic to also check revisions, leases and users.".to_owned());
     }
-    lines.extend(report.contents.iter().map(|held| format!("\n{}", contents::human(held))));
+    lines.extend(
+        report.contents.iter().map(|statistics| format!("\n{}", contents::render_text(statistics))),
+    );
     lines.join("\n")
 }

@@ -1,4 +1,4 @@
-//! `etcdr version`: what this program is, and what it understands.
+//! `etcdr version`: prints the version, build details, and supported formats and etcd versions.
 
 use etcdr_schemas::report::{FormatVersions, VersionReport};
 use etcdr_schemas::{ExitCode, TargetVersion, manifest, repository, stream};
@@ -12,7 +12,7 @@ use crate::output;
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {}
 
-/// What is built in only if cargo is asked for it.
+/// The optional Cargo features, each with whether it is enabled in this build.
 const FEATURES: [(&str, bool); 3] = [
     ("azure", cfg!(feature = "azure")),
     ("gcp", cfg!(feature = "gcp")),
@@ -21,28 +21,29 @@ const FEATURES: [(&str, bool); 3] = [
 
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
-        let known = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let built_in = FEATURES.iter().filter(|(_, is_in)| *is_in);
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let enabled_features = FEATURES.iter().filter(|(_, is_enabled)| *is_enabled);
         let report = VersionReport {
             version: context::VERSION.to_owned(),
-            commit: known(env!("ETCDR_COMMIT_HASH")),
-            commit_date: known(env!("ETCDR_COMMIT_DATE")),
+            commit: non_empty(env!("ETCDR_COMMIT_HASH")),
+            commit_date: non_empty(env!("ETCDR_COMMIT_DATE")),
             formats: FormatVersions {
                 repository: repository::FORMAT,
                 manifest: manifest::FORMAT,
                 stream: stream::STREAM_FORMAT,
             },
             etcd: TargetVersion::ALL.to_vec(),
-            features: built_in.map(|(name, _)| (*name).to_owned()).collect(),
+            features: enabled_features.map(|(name, _)| (*name).to_owned()).collect(),
         };
-        output::print(global.output, report, human)?;
+
+        output::print(global.output, report, render_text)?;
         Ok(ExitCode::Done)
     }
 }
 
-fn human(report: &VersionReport) -> String {
+fn render_text(report: &VersionReport) -> String {
     let formats = &report.formats;
-    let etcd: Vec<_> = report.etcd.iter().map(ToString::to_string).collect();
+    let etcd_versions: Vec<_> = report.etcd.iter().map(ToString::to_string).collect();
     let commit = match (&report.commit, &report.commit_date) {
         (Some(hash), Some(date)) => format!("{hash} ({date})"),
         _ => "unknown".to_owned(),
@@ -51,6 +52,7 @@ fn human(report: &VersionReport) -> String {
         [] => "none".to_owned(),
         names => names.join(", "),
     };
+
     [
         format!("etcdr      {}", report.version),
         format!("commit     {commit}"),
@@ -58,7 +60,7 @@ fn human(report: &VersionReport) -> String {
             "formats    repository {}, manifest {}, stream {}",
             formats.repository, formats.manifest, formats.stream
         ),
-        format!("etcd       {}", etcd.join(", ")),
+        format!("etcd       {}", etcd_versions.join(", ")),
         format!("features   {features}"),
     ]
     .join("\n")

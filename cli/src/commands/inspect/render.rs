@@ -1,5 +1,5 @@
-//! Renders the report for people: sections with aligned columns, at most 100 wide where names allow
-//! it.
+//! Renders the report of `etcdr inspect` as text: sections with aligned columns, at most 100
+//! characters wide unless names are longer.
 
 use std::fmt::Write as _;
 
@@ -14,81 +14,87 @@ use etcdr_schemas::report::{InspectReport, Severity};
 use crate::details;
 use crate::output::{bytes, table};
 
-/// Characters of a prefix that are shown.
-const PREFIX: usize = 48;
+/// The maximum number of characters shown of a key prefix.
+const MAX_PREFIX_CHARS: usize = 48;
 
-/// Returns how to recover a data directory, or what to do about any other damaged source.
-pub(super) fn next(report: &InspectReport) -> Option<Message> {
+/// Returns advice on recovering a data directory or handling any other corrupt source.
+pub(super) fn next_step(report: &InspectReport) -> Option<Message> {
     if let Some(advice) = &report.advice {
         return Some(Message::from_fields(&advice.next, &advice.next_parts));
     }
-    let other = report.recovery.as_ref().and_then(|left| left.other_meta.as_ref());
-    (!report.ok).then(|| match other.filter(|other| other.sound) {
-        Some(other) => format!(
+    let other_meta = report.recovery.as_ref().and_then(|recovery| recovery.other_meta.as_ref());
+    (!report.ok).then(|| match other_meta.filter(|other_meta| other_meta.sound) {
+        Some(other_meta) => format!(
             "Inspect meta page {} (transaction {}) with --meta {}, because the tree of that meta \
              page is intact. If you need to restore, use another snapshot.",
-            other.page, other.txid, other.page
+            other_meta.page, other_meta.txid, other_meta.page
         )
         .into(),
         None => verify::use_another(),
     })
 }
 
-/// Renders the report. Internals need `--wide`.
-pub(super) fn human(report: &InspectReport) -> String {
-    let has_internals = details::are_shown();
-    let mut sections = vec![head(report)];
-    if has_internals {
-        sections.push(metas(&report.metas));
+/// Renders the report. Meta pages, buckets and raft state are shown only with `--wide`.
+pub(super) fn render_text(report: &InspectReport) -> String {
+    let show_internals = details::are_shown();
+    let mut sections = vec![render_overview(report)];
+    if show_internals {
+        sections.push(render_meta_pages(&report.metas));
     }
     // The free space of a corrupt database includes its unreadable pages.
-    if let Some(space) = report.space.as_ref().filter(|_| has_internals || !is_partial(report)) {
-        sections.push(self::space(space, has_internals));
+    if let Some(space) = report.space.as_ref().filter(|_| show_internals || !is_partial(report)) {
+        sections.push(render_space(space, show_internals));
     }
-    if has_internals && !report.buckets.is_empty() {
-        sections.push(buckets(&report.buckets));
+    if show_internals && !report.buckets.is_empty() {
+        sections.push(render_buckets(&report.buckets));
     }
     if report.space.is_some() {
-        sections.push(cluster(report, has_internals));
+        sections.push(render_cluster(report, show_internals));
     }
-    sections.extend(report.keys.as_ref().map(|keys| self::keys(report, keys, has_internals)));
-    sections.extend(directory(report));
-    sections.extend(report.prefixes.as_ref().map(|found| prefixes(found) + partial_note(report)));
-    sections.extend(report.recovery.as_ref().map(|left| recovery(left, has_internals)));
-    if !has_internals {
+    sections.extend(report.keys.as_ref().map(|keys| render_keys(report, keys, show_internals)));
+    sections.extend(render_wal_and_raft_snapshot(report));
+    sections.extend(
+        report.prefixes.as_ref().map(|prefixes| render_prefixes(prefixes) + partial_note(report)),
+    );
+    sections
+        .extend(report.recovery.as_ref().map(|recovery| render_recovery(recovery, show_internals)));
+    if !show_internals {
         sections.push("Add --wide for meta pages, buckets and raft state.".to_owned());
     }
+
     sections.retain(|section| !section.is_empty());
     sections.join("\n\n")
 }
 
-/// Returns whether the counts omit records that could not be read.
+/// Returns `true` if the counts omit records that could not be read.
 fn is_partial(report: &InspectReport) -> bool {
-    report.recovery.as_ref().is_some_and(|left| left.lost_parts > 0)
+    report.recovery.as_ref().is_some_and(|recovery| recovery.lost_parts > 0)
 }
 
 fn partial_note(report: &InspectReport) -> &'static str {
     if is_partial(report) { "\n(readable records only)" } else { "" }
 }
 
-/// Names on the left, values on the right.
+/// A section of labeled values, one per line, with the values aligned.
 #[derive(Default)]
-struct Rows(String);
+struct FieldList(String);
 
-impl Rows {
-    fn row(&mut self, name: &str, value: impl AsRef<str>) {
+impl FieldList {
+    fn row(&mut self, label: &str, value: impl AsRef<str>) {
         // Writing to a String cannot fail.
-        let _ = writeln!(self.0, "{name:<18}{}", value.as_ref());
+        let _ = writeln!(self.0, "{label:<18}{}", value.as_ref());
     }
 
-    fn end(self) -> String {
+    fn finish(self) -> String {
         self.0.trim_end().to_owned()
     }
 }
 
-fn head(report: &InspectReport) -> String {
-    let mut rows = Rows::default();
+/// Renders the source, its type, its overall state and all findings.
+fn render_overview(report: &InspectReport) -> String {
+    let mut rows = FieldList::default();
     rows.row("source", &report.subject);
+
     let form = match report.form {
         Form::SnapshotFile => "snapshot file",
         Form::RawDatabase => "raw database",
@@ -105,6 +111,7 @@ fn head(report: &InspectReport) -> String {
         "type",
         format!("{form}, {} ({} bytes){digest}", bytes(report.file_size), report.file_size),
     );
+
     let damage = report.findings.iter().filter(|finding| finding.severity == Severity::Damage);
     let verdict = match damage.count() {
         0 => "intact".to_owned(),
@@ -120,15 +127,15 @@ fn head(report: &InspectReport) -> String {
         };
         rows.row(severity, format!("{}: {}: {}", finding.code, finding.place, finding.message));
     }
-    rows.end()
+    rows.finish()
 }
 
-fn metas(metas: &[MetaPage]) -> String {
+fn render_meta_pages(metas: &[MetaPage]) -> String {
     let row = |meta: &MetaPage| {
         [
             meta.page.to_string(),
-            yes(meta.valid).to_owned(),
-            yes(meta.used).to_owned(),
+            yes_or_no(meta.valid).to_owned(),
+            yes_or_no(meta.used).to_owned(),
             meta.txid.to_string(),
             meta.root.to_string(),
             or_dash(meta.freelist),
@@ -136,6 +143,7 @@ fn metas(metas: &[MetaPage]) -> String {
             meta.page_size.to_string(),
         ]
     };
+
     let columns = [
         ("META", 0),
         ("VALID", 0),
@@ -149,8 +157,8 @@ fn metas(metas: &[MetaPage]) -> String {
     table(columns, &metas.iter().map(row).collect::<Vec<_>>())
 }
 
-fn space(space: &Space, has_internals: bool) -> String {
-    let mut rows = Rows::default();
+fn render_space(space: &Space, show_internals: bool) -> String {
+    let mut rows = FieldList::default();
     rows.row("size", format!("{} ({} bytes)", bytes(space.size), space.size));
     rows.row("in use", bytes(space.in_use));
     rows.row(
@@ -158,8 +166,8 @@ fn space(space: &Space, has_internals: bool) -> String {
         format!("{} ({}% fragmented)", bytes(space.free), space.fragmentation_percent),
     );
     rows.row("after defrag", format!("about {}", bytes(space.defragmented)));
-    if !has_internals {
-        return rows.end();
+    if !show_internals {
+        return rows.finish();
     }
 
     rows.row(
@@ -172,10 +180,10 @@ fn space(space: &Space, has_internals: bool) -> String {
             format!("{} (preallocated space or the checksum)", bytes(space.behind)),
         );
     }
-    rows.end()
+    rows.finish()
 }
 
-fn buckets(buckets: &[BucketFacts]) -> String {
+fn render_buckets(buckets: &[BucketFacts]) -> String {
     let row = |bucket: &BucketFacts| {
         let fill = format!("{}%", bucket.fill_percent);
         [
@@ -190,6 +198,7 @@ fn buckets(buckets: &[BucketFacts]) -> String {
             if bucket.inline { "-".to_owned() } else { fill },
         ]
     };
+
     let columns = [
         ("BUCKET", 0),
         ("RECORDS", 0),
@@ -204,25 +213,29 @@ fn buckets(buckets: &[BucketFacts]) -> String {
     table(columns, &buckets.iter().map(row).collect::<Vec<_>>())
 }
 
-fn cluster(report: &InspectReport, has_internals: bool) -> String {
-    let (cluster, raft, auth) = (&report.cluster, &report.raft, &report.auth);
-    let mut rows = Rows::default();
-    let from = match cluster.id_from.as_deref() {
+fn render_cluster(report: &InspectReport, show_internals: bool) -> String {
+    let InspectReport { cluster, raft, auth, .. } = report;
+    let mut rows = FieldList::default();
+    let id_origin = match cluster.id_from.as_deref() {
         Some("members") => " (computed; correct only if these are the original members)".to_owned(),
         Some("log") => " (from the WAL)".to_owned(),
-        Some(from) => format!(" (from the {from})"),
+        Some(id_origin) => format!(" (from the {id_origin})"),
         None => String::new(),
     };
-    rows.row("cluster ID", format!("{}{from}", or_dash(cluster.id)));
+    rows.row("cluster ID", format!("{}{id_origin}", or_dash(cluster.id)));
     rows.row("cluster version", or_dash(cluster.version.as_ref()));
     rows.row("storage version", or_dash(cluster.storage_version.as_ref()));
     if let Some(downgrade) = &cluster.downgrade {
         let state = if downgrade.enabled { "in progress" } else { "off" };
         rows.row(
             "downgrade",
-            format!("to {}, {state}", or_dash(Some(&downgrade.target).filter(|t| !t.is_empty()))),
+            format!(
+                "to {}, {state}",
+                or_dash(Some(&downgrade.target).filter(|target| !target.is_empty()))
+            ),
         );
     }
+
     for member in &cluster.members {
         let name = if member.name.is_empty() { "(not started)" } else { &member.name };
         let role = if member.learner { " learner" } else { "" };
@@ -232,7 +245,8 @@ fn cluster(report: &InspectReport, has_internals: bool) -> String {
         let ids: Vec<_> = cluster.removed.iter().map(ToString::to_string).collect();
         rows.row("removed members", ids.join(" "));
     }
-    if has_internals {
+
+    if show_internals {
         let index = raft.consistent_index.map(|index| index.0);
         rows.row(
             "raft",
@@ -240,17 +254,18 @@ fn cluster(report: &InspectReport, has_internals: bool) -> String {
         );
         rows.row("conf state", or_dash(raft.conf_state.as_ref()));
     }
+
     let state = if auth.enabled { "ENABLED" } else { "disabled" };
     let users = counted(auth.users, "user");
     rows.row("auth", format!("{state}; {users}, {}", counted(auth.roles, "role")));
     for alarm in &report.alarms {
         rows.row("ALARM", format!("{} on member {}", alarm.kind, alarm.member_id));
     }
-    rows.end()
+    rows.finish()
 }
 
-fn keys(report: &InspectReport, keys: &KeyFacts, has_internals: bool) -> String {
-    let mut rows = Rows::default();
+fn render_keys(report: &InspectReport, keys: &KeyFacts, show_internals: bool) -> String {
+    let mut rows = FieldList::default();
     let scope = if is_partial(report) { " (readable records only)" } else { "" };
     rows.row("revision", format!("{}{scope}", keys.revision));
     let compact = match (keys.compact_revision, keys.finished_compact_revision) {
@@ -265,19 +280,23 @@ fn keys(report: &InspectReport, keys: &KeyFacts, has_internals: bool) -> String 
         }
     };
     rows.row("compacted", compact);
+
     let about = if keys.estimated { "about " } else { "" };
     rows.row("live keys", format!("{about}{}, {}{scope}", keys.live_keys, bytes(keys.live_bytes)));
-    let all = format!("{} (including {})", keys.revisions, counted(keys.deletions, "deletion"));
-    rows.row("all revisions", format!("{all}, {}{scope}", bytes(keys.bytes)));
+    let revision_count =
+        format!("{} (including {})", keys.revisions, counted(keys.deletions, "deletion"));
+    rows.row("all revisions", format!("{revision_count}, {}{scope}", bytes(keys.bytes)));
     rows.row("largest record", bytes(keys.largest_row));
     if keys.malformed > 0 {
         rows.row("MALFORMED records", keys.malformed.to_string());
     }
+
     let ttls = report.leases.by_ttl.iter().take(6);
     let ttls: Vec<_> = ttls.map(|ttl| format!("{} x {} s", ttl.count, ttl.ttl_seconds)).collect();
     let ttls = if ttls.is_empty() { String::new() } else { format!(" ({})", ttls.join(", ")) };
     rows.row("leases", format!("{}{ttls}", report.leases.count));
-    if let Some(status) = report.status.as_ref().filter(|_| has_internals) {
+
+    if let Some(status) = report.status.as_ref().filter(|_| show_internals) {
         let live = or_dash(status.total_keys);
         rows.row(
             "snapshot status",
@@ -287,40 +306,43 @@ fn keys(report: &InspectReport, keys: &KeyFacts, has_internals: bool) -> String 
             ),
         );
     }
-    rows.end()
+    rows.finish()
 }
 
-fn directory(report: &InspectReport) -> Option<String> {
-    let mut rows = Rows::default();
-    if let Some(log) = &report.log {
-        rows.row("WAL of member", format!("{} in cluster {}", log.member_id, log.cluster_id));
-        let range = match (log.first_index, log.last_index) {
+/// Renders the WAL and the raft snapshot of a data directory, or returns `None` if there are none.
+fn render_wal_and_raft_snapshot(report: &InspectReport) -> Option<String> {
+    let mut rows = FieldList::default();
+    if let Some(wal) = &report.log {
+        rows.row("WAL of member", format!("{} in cluster {}", wal.member_id, wal.cluster_id));
+        let range = match (wal.first_index, wal.last_index) {
             (Some(first), Some(last)) => format!("{} to {}", first.0, last.0),
             _ => "none".to_owned(),
         };
-        let s = if log.segments == 1 { "" } else { "s" };
-        rows.row("WAL entries", format!("{range}, in {} file{s}", log.segments));
-        rows.row("WAL state", format!("term {}, commit {}", log.term.0, log.commit.0));
-        if let Some(at) = log.torn_at {
-            rows.row("torn WAL write", format!("at byte {at} of the last file"));
+        let plural = if wal.segments == 1 { "" } else { "s" };
+        rows.row("WAL entries", format!("{range}, in {} file{plural}", wal.segments));
+        rows.row("WAL state", format!("term {}, commit {}", wal.term.0, wal.commit.0));
+        if let Some(offset) = wal.torn_at {
+            rows.row("torn WAL write", format!("at byte {offset} of the last file"));
         }
     }
-    if let Some(snap) = &report.raft_snapshot {
-        let voters: Vec<_> = snap.voters.iter().map(ToString::to_string).collect();
+
+    if let Some(snapshot) = &report.raft_snapshot {
+        let voters: Vec<_> = snapshot.voters.iter().map(ToString::to_string).collect();
         rows.row(
             "raft snapshot",
-            format!("{} (index {}, term {})", snap.file, snap.index.0, snap.term.0),
+            format!("{} (index {}, term {})", snapshot.file, snapshot.index.0, snapshot.term.0),
         );
         rows.row("voters", voters.join(" "));
     }
-    let text = rows.end();
+
+    let text = rows.finish();
     (!text.is_empty()).then_some(text)
 }
 
-fn prefixes(prefixes: &Prefixes) -> String {
+fn render_prefixes(prefixes: &Prefixes) -> String {
     let row = |prefix: &PrefixFacts| {
         let name = if prefix.prefix.is_empty() { "(none)" } else { &prefix.prefix };
-        let mut shown: String = name.chars().take(PREFIX).collect();
+        let mut shown: String = name.chars().take(MAX_PREFIX_CHARS).collect();
         if shown.len() < name.len() {
             shown.push('…');
         }
@@ -332,17 +354,20 @@ fn prefixes(prefixes: &Prefixes) -> String {
             bytes(prefix.bytes),
         ]
     };
-    let show = |title, list: &[PrefixFacts]| {
+
+    let render_table = |title, list: &[PrefixFacts]| {
         let columns =
             [(title, 0), ("LIVE KEYS", 0), ("LIVE BYTES", 1), ("REVISIONS", 2), ("BYTES", 0)];
         table(columns, &list.iter().map(row).collect::<Vec<_>>())
     };
-    let mut text = show("PREFIX (BY BYTES)", &prefixes.by_bytes);
+
+    let mut text = render_table("PREFIX (BY BYTES)", &prefixes.by_bytes);
     let names =
-        |list: &[PrefixFacts]| list.iter().map(|one| one.prefix.clone()).collect::<Vec<_>>();
+        |list: &[PrefixFacts]| list.iter().map(|entry| entry.prefix.clone()).collect::<Vec<_>>();
     if names(&prefixes.by_count) != names(&prefixes.by_bytes) {
-        text = format!("{text}\n\n{}", show("PREFIX (BY REVISIONS)", &prefixes.by_count));
+        text = format!("{text}\n\n{}", render_table("PREFIX (BY REVISIONS)", &prefixes.by_count));
     }
+
     let hidden = prefixes.count.saturating_sub(prefixes.by_bytes.len() as u64);
     if hidden > 0 {
         text = format!("{text}\n({hidden} more; increase --top to list them)");
@@ -356,48 +381,49 @@ fn prefixes(prefixes: &Prefixes) -> String {
     text
 }
 
-fn recovery(left: &Recovery, has_internals: bool) -> String {
-    let mut rows = Rows::default();
-    rows.row("records read", left.rows_read.to_string());
-    rows.row("unreadable parts", left.lost_parts.to_string());
-    if !has_internals {
-        return rows.end();
+/// Renders statistics on the readable and unreadable parts of a corrupt database.
+fn render_recovery(recovery: &Recovery, show_internals: bool) -> String {
+    let mut rows = FieldList::default();
+    rows.row("records read", recovery.rows_read.to_string());
+    rows.row("unreadable parts", recovery.lost_parts.to_string());
+    if !show_internals {
+        return rows.finish();
     }
 
-    if left.stray_pages > 0 {
-        let newest = left
+    if recovery.stray_pages > 0 {
+        let newest = recovery
             .newest_stray_revision
             .map_or_else(String::new, |newest| format!(", up to revision {newest}"));
         rows.row(
             "unreachable pages",
             format!(
                 "{}, containing {}{newest} (including outdated copies)",
-                left.stray_pages,
-                counted(left.stray_revisions, "revision")
+                recovery.stray_pages,
+                counted(recovery.stray_revisions, "revision")
             ),
         );
     }
-    if !left.stray_roots.is_empty() {
-        let pages: Vec<_> = left.stray_roots.iter().map(ToString::to_string).collect();
+    if !recovery.stray_roots.is_empty() {
+        let pages: Vec<_> = recovery.stray_roots.iter().map(ToString::to_string).collect();
         rows.row("root candidates", pages.join(", "));
     }
-    if let Some(other) = &left.other_meta {
-        let state = if other.sound { "intact" } else { "also damaged" };
+    if let Some(other_meta) = &recovery.other_meta {
+        let state = if other_meta.sound { "intact" } else { "also damaged" };
         rows.row(
             "other meta page",
             format!(
                 "{} (transaction {}): {state}, {}",
-                other.page,
-                other.txid,
-                counted(other.rows_read, "record")
+                other_meta.page,
+                other_meta.txid,
+                counted(other_meta.rows_read, "record")
             ),
         );
     }
-    rows.end()
+    rows.finish()
 }
 
-const fn yes(yes: bool) -> &'static str {
-    if yes { "yes" } else { "no" }
+const fn yes_or_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
 }
 
 fn or_dash(value: Option<impl ToString>) -> String {

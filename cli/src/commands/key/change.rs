@@ -1,4 +1,4 @@
-//! `etcdr key add` and `etcdr key remove`: changes the list of recipients in etcdr.json.
+//! `etcdr key add`, `remove` and `replace`: change the list of recipients in `etcdr.json`.
 
 use std::path::PathBuf;
 
@@ -29,43 +29,50 @@ pub(in crate::commands) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
+    /// Adds the given recipients to the list.
     pub(super) async fn add(self, global: &Global) -> Result<ExitCode> {
         let change = KeyChange { add: self.recipients, remove: Vec::new() };
-        carry_out(global, &change, self.dry_run).await
+        apply_change(global, &change, self.dry_run).await
     }
 
+    /// Removes the given recipients from the list.
     pub(super) async fn remove(self, global: &Global) -> Result<ExitCode> {
         let change = KeyChange { add: Vec::new(), remove: self.recipients };
-        carry_out(global, &change, self.dry_run).await
+        apply_change(global, &change, self.dry_run).await
     }
 
+    /// Replaces the whole list with the given recipients.
     pub(super) async fn replace(self, global: &Global) -> Result<ExitCode> {
         let change = KeyChange::to_only(&global.open_distinct().await?, &self.recipients)?;
-        carry_out(global, &change, self.dry_run).await
+        apply_change(global, &change, self.dry_run).await
     }
 }
 
-async fn carry_out(global: &Global, change: &KeyChange, dry_run: bool) -> Result<ExitCode> {
-    let (repository, settings) = (global.open_distinct().await?, &global.settings);
+/// Applies `change` to the recipient list unless `dry_run` is set, and prints the resulting list.
+async fn apply_change(global: &Global, change: &KeyChange, dry_run: bool) -> Result<ExitCode> {
+    let repository = global.open_distinct().await?;
+    let settings = &global.settings;
     let report = change.carry_out(settings, &repository, context::now(), dry_run).await?;
+
     let warning = keys::change_warning(settings, &report);
     warning.iter().for_each(output::notice);
-    output::print(global.output, report, human)?;
+    output::print(global.output, report, render_text)?;
     Ok(if warning.is_none() { ExitCode::Done } else { ExitCode::Warnings })
 }
 
-fn human(report: &KeyChangeReport) -> String {
-    let would = if report.dry_run { "would be" } else { "will be" };
-    let mut lines = vec![format!("new snapshots {would} encrypted to:")];
-    lines.extend(report.recipients.iter().map(|one| format!("  {one}")));
+fn render_text(report: &KeyChangeReport) -> String {
+    let verb = if report.dry_run { "would be" } else { "will be" };
+    let mut lines = vec![format!("new snapshots {verb} encrypted to:")];
+    lines.extend(report.recipients.iter().map(|recipient| format!("  {recipient}")));
     if report.dry_run {
         return lines.join("\n");
     }
+
     lines.push(if report.signed {
         "Hosts that have the public key accept this list automatically. On every other host, run:"
             .to_owned()
@@ -73,8 +80,10 @@ fn human(report: &KeyChangeReport) -> String {
         "Other hosts keep using the previous list and report a warning. On each of them, run:"
             .to_owned()
     });
-    let named = report.recipients.iter().map(|one| format!(" --recipient '{one}'"));
-    lines.push(format!("  etcdr repository accept{}", named.collect::<String>()));
+    let recipient_flags =
+        report.recipients.iter().map(|recipient| format!(" --recipient '{recipient}'"));
+    lines.push(format!("  etcdr repository accept{}", recipient_flags.collect::<String>()));
+
     if !report.added.is_empty() || !report.removed.is_empty() {
         lines.push(
             "Existing snapshots are unchanged. To re-encrypt them to these recipients, run:"

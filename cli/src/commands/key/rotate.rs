@@ -1,4 +1,4 @@
-//! `etcdr key rotate`: encrypts what is there to other recipients, and shows what became of it.
+//! `etcdr key rotate`: re-encrypts existing backups to other recipients, and prints the results.
 
 use std::path::PathBuf;
 
@@ -57,15 +57,16 @@ pub(in crate::commands) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let settings = &global.settings;
         let signing_key = settings.signing_key()?;
         let repository = global.open_distinct().await?.with_signer(settings.signing_key()?);
+
         let recipients = match self.to.as_slice() {
             [] => {
                 let chosen = trust::recipients(settings, &repository, context::now()).await?;
@@ -84,6 +85,7 @@ impl Args {
             }
             to => Recipients::parse_or_read(to)?,
         };
+
         let clusters = match global.typed_cluster().filter(|_| !self.clusters.all_clusters) {
             Some(cluster) => {
                 repository.require_cluster(cluster).await?;
@@ -91,7 +93,9 @@ impl Args {
             }
             None => self.clusters.list(global, None).await?,
         };
-        let (identities, memory) = (global.identities()?, Memory::of(settings));
+
+        let identities = global.identities()?;
+        let memory = Memory::of(settings);
         let request = RotateRequest {
             repository: &repository,
             clusters: &clusters,
@@ -104,53 +108,62 @@ impl Args {
             seed: u64::from_be_bytes(context::random()?),
             tool_version: context::VERSION,
         };
+
         if self.dry_run {
-            return finish(global, request.plan().await?);
+            return print_report(global, request.plan().await?);
         }
+
         let progress = progress::for_stderr(global.quiet);
         let Rotated { report, failure } = request
             .run(&context::now, progress.as_ref())
             .await
             .map_err(Failure::after(Work::Rotate))?;
-        let code = finish(global, report)?;
-        // What was done is shown, and the command fails.
+        let code = print_report(global, report)?;
+        // After a partial failure, the report shows the completed work, but the command fails.
         failure.map_or(Ok(code), |failure| Err(Failure::after(Work::Rotate)(failure)))
     }
 }
 
-fn finish(global: &Global, report: KeyRotateReport) -> Result<ExitCode> {
+/// Prints the report and its notices, and returns the exit code.
+fn print_report(global: &Global, report: KeyRotateReport) -> Result<ExitCode> {
     output::notices(&report.notices(), false);
     let code = exit_code::of_rotation(&report);
-    output::print(global.output, report, human)?;
+    output::print(global.output, report, render_text)?;
     Ok(code)
 }
 
-fn human(report: &KeyRotateReport) -> String {
-    let all =
-        report.snapshots.iter().flat_map(|row| std::iter::once(&row.id).chain(&row.replaced_by));
-    let ids = ShortIds::of(all);
+fn render_text(report: &KeyRotateReport) -> String {
+    let all_ids = report
+        .snapshots
+        .iter()
+        .flat_map(|snapshot| std::iter::once(&snapshot.id).chain(&snapshot.replaced_by));
+    let ids = ShortIds::of(all_ids);
     let rows: Vec<_> = report
         .snapshots
         .iter()
-        .map(|row| {
-            let new = row.replaced_by.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
-            let why = row.reason.clone().unwrap_or_default();
-            let describe = describe(row, report.dry_run).to_owned();
-            [row.cluster.to_string(), ids.shown(&row.id), new, describe, why]
+        .map(|snapshot| {
+            let new_id = snapshot.replaced_by.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
+            let reason = snapshot.reason.clone().unwrap_or_default();
+            let status = outcome_label(snapshot, report.dry_run).to_owned();
+            [snapshot.cluster.to_string(), ids.shown(&snapshot.id), new_id, status, reason]
         })
         .collect();
+
     let mut text = String::new();
     if !rows.is_empty() {
         let columns = [("CLUSTER", 2), ("ID", 0), ("NEW ID", 1), ("STATUS", 0), ("REASON", 0)];
         text = output::table(columns, &rows) + "\n\n";
     }
+
     let outcome = if report.dry_run { RotateOutcome::Due } else { RotateOutcome::Rotated };
-    let done = report.snapshots.iter().filter(|row| row.outcome == outcome);
-    let bytes = output::bytes(done.clone().map(|row| row.stored_size).sum());
+    let rotated = report.snapshots.iter().filter(|snapshot| snapshot.outcome == outcome);
+    let bytes = output::bytes(rotated.clone().map(|snapshot| snapshot.stored_size).sum());
     let would = if report.dry_run { "would be " } else { "" };
-    let (count, current) = (done.count(), report.current);
+    let count = rotated.count();
+    let current = report.current;
     let snapshots = counted(count, "snapshot");
     text += &format!("{snapshots} {would}re-encrypted ({bytes}), {current} already up to date");
+
     let changes = &report.changes;
     if changes.segments > 0 {
         let bytes = output::bytes(changes.bytes);
@@ -162,6 +175,7 @@ fn human(report: &KeyRotateReport) -> String {
             counted(changes.left, "object")
         );
     }
+
     if count > 0 && !report.dry_run {
         text += "\nThe old keys can decrypt the old snapshot data until `etcdr prune` deletes it \
                  after the grace period";
@@ -169,9 +183,9 @@ fn human(report: &KeyRotateReport) -> String {
     text
 }
 
-/// What became of one, for people.
-const fn describe(row: &RotatedSnapshot, dry_run: bool) -> &'static str {
-    match row.outcome {
+/// Returns the text of a snapshot's STATUS column.
+const fn outcome_label(snapshot: &RotatedSnapshot, dry_run: bool) -> &'static str {
+    match snapshot.outcome {
         RotateOutcome::Due if dry_run => "would be re-encrypted",
         RotateOutcome::Due => "not re-encrypted yet",
         RotateOutcome::Rotated => "re-encrypted",

@@ -8,44 +8,45 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use super::values;
 
+/// All flags of etcd's tools that the translation recognizes.
 const FLAGS: [Flag; 34] = [
-    Flag::new("--endpoints", Kind::List, SAVE),
-    Flag::new("--discovery-srv", Kind::OptionalText, SAVE).short(b'd'),
-    Flag::new("--discovery-srv-name", Kind::OptionalText, SAVE),
-    Flag::new("--insecure-discovery", Kind::OnByDefault, SAVE),
-    Flag::new("--cacert", Kind::Text, SAVE),
-    Flag::new("--cert", Kind::Text, SAVE),
-    Flag::new("--key", Kind::Text, SAVE),
-    Flag::new("--user", Kind::OptionalText, SAVE),
-    Flag::new("--password", Kind::OptionalText, SAVE),
-    Flag::new("--auth-jwt-token", Kind::OptionalText, SAVE),
-    Flag::new("--dial-timeout", Kind::Duration, SAVE),
-    Flag::new("--command-timeout", Kind::Duration, SAVE),
-    Flag::new("--write-out", Kind::Text, Scope::Persistent(Verb::Status)).short(b'w'),
-    Flag::new("--data-dir", Kind::OptionalText, RESTORE),
-    Flag::new("--wal-dir", Kind::OptionalText, RESTORE),
-    Flag::new("--name", Kind::Text, RESTORE),
-    Flag::new("--initial-cluster", Kind::Text, RESTORE),
-    Flag::new("--initial-cluster-token", Kind::OptionalText, RESTORE),
-    Flag::new("--initial-advertise-peer-urls", Kind::Text, RESTORE),
-    Flag::new("--bump-revision", Kind::Integer, RESTORE),
-    Flag::new("--mark-compacted", Kind::Switch, RESTORE),
-    Flag::new("--skip-hash-check", Kind::Switch, RESTORE),
+    Flag::new("--endpoints", ValueKind::List, SAVE),
+    Flag::new("--discovery-srv", ValueKind::OptionalText, SAVE).short(b'd'),
+    Flag::new("--discovery-srv-name", ValueKind::OptionalText, SAVE),
+    Flag::new("--insecure-discovery", ValueKind::OnByDefault, SAVE),
+    Flag::new("--cacert", ValueKind::Text, SAVE),
+    Flag::new("--cert", ValueKind::Text, SAVE),
+    Flag::new("--key", ValueKind::Text, SAVE),
+    Flag::new("--user", ValueKind::OptionalText, SAVE),
+    Flag::new("--password", ValueKind::OptionalText, SAVE),
+    Flag::new("--auth-jwt-token", ValueKind::OptionalText, SAVE),
+    Flag::new("--dial-timeout", ValueKind::Duration, SAVE),
+    Flag::new("--command-timeout", ValueKind::Duration, SAVE),
+    Flag::new("--write-out", ValueKind::Text, Scope::Persistent(Verb::Status)).short(b'w'),
+    Flag::new("--data-dir", ValueKind::OptionalText, RESTORE),
+    Flag::new("--wal-dir", ValueKind::OptionalText, RESTORE),
+    Flag::new("--name", ValueKind::Text, RESTORE),
+    Flag::new("--initial-cluster", ValueKind::Text, RESTORE),
+    Flag::new("--initial-cluster-token", ValueKind::OptionalText, RESTORE),
+    Flag::new("--initial-advertise-peer-urls", ValueKind::Text, RESTORE),
+    Flag::new("--bump-revision", ValueKind::Integer, RESTORE),
+    Flag::new("--mark-compacted", ValueKind::Switch, RESTORE),
+    Flag::new("--skip-hash-check", ValueKind::Switch, RESTORE),
     // Two entries, because etcdr's `-h` prints less than its `--help`.
-    Flag::new("--help", Kind::Switch, Scope::AllVerbs),
-    Flag::new("-h", Kind::Switch, Scope::AllVerbs).short(b'h'),
-    Flag::new("--debug", Kind::Switch, Scope::Ignored),
-    Flag::new("--hex", Kind::Switch, Scope::Ignored),
+    Flag::new("--help", ValueKind::Switch, Scope::AllVerbs),
+    Flag::new("-h", ValueKind::Switch, Scope::AllVerbs).short(b'h'),
+    Flag::new("--debug", ValueKind::Switch, Scope::Ignored),
+    Flag::new("--hex", ValueKind::Switch, Scope::Ignored),
     // etcdr always verifies certificates, and uses TLS when the endpoint or a TLS flag asks for it.
-    Flag::new("--insecure-skip-tls-verify", Kind::Switch, Scope::Ignored),
-    Flag::new("--insecure-transport", Kind::OnByDefault, Scope::Ignored),
+    Flag::new("--insecure-skip-tls-verify", ValueKind::Switch, Scope::Ignored),
+    Flag::new("--insecure-transport", ValueKind::OnByDefault, Scope::Ignored),
     // These tune etcd's gRPC client and bbolt, which etcdr does not use.
-    Flag::new("--keepalive-time", Kind::Duration, Scope::Ignored),
-    Flag::new("--keepalive-timeout", Kind::Duration, Scope::Ignored),
-    Flag::new("--max-request-bytes", Kind::Integer, Scope::Ignored),
-    Flag::new("--max-recv-bytes", Kind::Integer, Scope::Ignored),
-    Flag::new("--initial-memory-map-size", Kind::Integer, Scope::Ignored),
-    Flag::new("--timeout", Kind::Duration, Scope::Ignored),
+    Flag::new("--keepalive-time", ValueKind::Duration, Scope::Ignored),
+    Flag::new("--keepalive-timeout", ValueKind::Duration, Scope::Ignored),
+    Flag::new("--max-request-bytes", ValueKind::Integer, Scope::Ignored),
+    Flag::new("--max-recv-bytes", ValueKind::Integer, Scope::Ignored),
+    Flag::new("--initial-memory-map-size", ValueKind::Integer, Scope::Ignored),
+    Flag::new("--timeout", ValueKind::Duration, Scope::Ignored),
 ];
 
 const SAVE: Scope = Scope::Persistent(Verb::Save);
@@ -64,41 +65,51 @@ pub(super) enum Verb {
 pub(super) struct Flag {
     /// The name with its dashes.
     pub(super) name: &'static str,
+    /// The letter of the short form, if there is one.
     short: Option<u8>,
-    kind: Kind,
+    kind: ValueKind,
     scope: Scope,
 }
 
 /// The effect of one occurrence of a flag on the translated command line.
 pub(super) enum Handling {
+    /// The flag is dropped.
     Ignore,
-    /// The words stay as typed, so that clap reports the error.
+    /// The words are passed on unchanged, so that clap reports the error.
     Reject,
-    /// An argument in addition to earlier occurrences.
+    /// The argument is added to those from earlier occurrences of the flag.
     Append(OsString),
-    /// An argument in place of earlier occurrences. `None` selects the default.
+    /// The argument replaces those from earlier occurrences of the flag. `None` selects the
+    /// default.
     Replace(Option<OsString>),
 }
 
+/// The type of a flag's value.
 #[derive(Debug, Clone, Copy)]
-enum Kind {
+enum ValueKind {
+    /// A boolean that defaults to `false`.
     Switch,
+    /// A boolean that defaults to `true`.
     OnByDefault,
     Text,
     /// Text for which the empty string means "not set".
     OptionalText,
+    /// A repeatable flag whose values accumulate.
     List,
     Integer,
     Duration,
 }
 
+/// The verbs to which a flag applies.
 #[derive(Debug, Clone, Copy)]
 enum Scope {
     /// One verb uses the flag, and the others ignore it.
     Persistent(Verb),
     /// One verb uses the flag, and the others reject it.
     Local(Verb),
+    /// Every verb uses the flag.
     AllVerbs,
+    /// Every verb accepts the flag and ignores it.
     Ignored,
 }
 
@@ -120,7 +131,7 @@ impl Verb {
 }
 
 impl Flag {
-    const fn new(name: &'static str, kind: Kind, scope: Scope) -> Self {
+    const fn new(name: &'static str, kind: ValueKind, scope: Scope) -> Self {
         Self { name, short: None, kind, scope }
     }
 
@@ -128,8 +139,8 @@ impl Flag {
         Self { short: Some(letter), ..self }
     }
 
-    /// Finds the flag in a word, with the value that is attached to it: `--name=a`, `-wjson`,
-    /// `-w=json`.
+    /// Parses a word as a flag, and returns the flag with its attached value, if any: `--name=a`,
+    /// `-wjson`, `-w=json`.
     pub(super) fn parse(word: &OsStr) -> Option<(&'static Self, Option<&OsStr>)> {
         FLAGS.iter().find_map(|flag| {
             let (rest, is_short) = match word.as_bytes() {
@@ -146,16 +157,17 @@ impl Flag {
         })
     }
 
-    /// Whether the next word is the value when none is attached.
+    /// Returns `true` if the next word is the flag's value when none is attached.
     pub(super) const fn takes_value(&self) -> bool {
-        !matches!(self.kind, Kind::Switch | Kind::OnByDefault)
+        !matches!(self.kind, ValueKind::Switch | ValueKind::OnByDefault)
     }
 
+    /// Returns the effect of this flag, with `value`, on the command line of `verb`.
     pub(super) fn handling(&self, verb: Verb, value: Option<&OsStr>) -> Handling {
         match (self.scope, self.convert(value)) {
             (_, Handling::Reject) => Handling::Reject,
-            (Scope::Local(own), _) if own != verb => Handling::Reject,
-            (Scope::Persistent(own), _) if own != verb => Handling::Ignore,
+            (Scope::Local(flag_verb), _) if flag_verb != verb => Handling::Reject,
+            (Scope::Persistent(flag_verb), _) if flag_verb != verb => Handling::Ignore,
             (Scope::Ignored, _) => Handling::Ignore,
             (_, converted) => converted,
         }
@@ -166,28 +178,28 @@ impl Flag {
     fn convert(&self, value: Option<&OsStr>) -> Handling {
         let value = value.unwrap_or(OsStr::new("true"));
         let text = value.to_string_lossy();
-        let set = |value: &OsStr| Handling::Replace(Some(self.with_value(value)));
+        let replace_with = |value: &OsStr| Handling::Replace(Some(self.with_value(value)));
 
         match self.kind {
-            Kind::Switch => values::parse_bool(&text).map_or(Handling::Reject, |is_on| {
+            ValueKind::Switch => values::parse_bool(&text).map_or(Handling::Reject, |is_on| {
                 Handling::Replace(is_on.then(|| self.name.into()))
             }),
-            Kind::OnByDefault => values::parse_bool(&text)
-                .map_or(Handling::Reject, |is_on| set(is_on.to_string().as_ref())),
-            Kind::List => Handling::Append(self.with_value(value)),
-            Kind::OptionalText if value.is_empty() => Handling::Replace(None),
-            Kind::Text | Kind::OptionalText => set(value),
-            Kind::Integer => match values::parse_integer(&text) {
-                Some(number) => set(number.to_string().as_ref()),
-                None => set(value),
+            ValueKind::OnByDefault => values::parse_bool(&text)
+                .map_or(Handling::Reject, |is_on| replace_with(is_on.to_string().as_ref())),
+            ValueKind::List => Handling::Append(self.with_value(value)),
+            ValueKind::OptionalText if value.is_empty() => Handling::Replace(None),
+            ValueKind::Text | ValueKind::OptionalText => replace_with(value),
+            ValueKind::Integer => match values::parse_integer(&text) {
+                Some(number) => replace_with(number.to_string().as_ref()),
+                None => replace_with(value),
             },
-            Kind::Duration => match values::parse_duration(&text) {
-                // To etcdctl, zero means no timeout. Every call of etcdr has one.
+            ValueKind::Duration => match values::parse_duration(&text) {
+                // etcdctl treats zero as no timeout. etcdr always needs one, so use the default.
                 Some(duration) if duration.is_zero() => Handling::Replace(None),
                 Some(duration) => {
-                    set(format!("{}ms", duration.as_nanos().div_ceil(1_000_000)).as_ref())
+                    replace_with(format!("{}ms", duration.as_nanos().div_ceil(1_000_000)).as_ref())
                 }
-                None => set(value),
+                None => replace_with(value),
             },
         }
     }

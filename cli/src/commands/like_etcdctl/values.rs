@@ -13,7 +13,7 @@ const NANOSECONDS_PER_UNIT: [(&str, f64); 8] = [
     ("h", 3600e9),
 ];
 
-/// Parses the values of `strconv.ParseBool`.
+/// Parses a boolean as Go's `strconv.ParseBool` does.
 pub(in crate::commands) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -22,7 +22,7 @@ pub(in crate::commands) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Parses the values of `strconv.ParseUint` with base 0: a prefix selects the base, and
+/// Parses an integer as Go's `strconv.ParseUint` does with base 0: a prefix selects the base, and
 /// underscores separate digits.
 pub(super) fn parse_integer(text: &str) -> Option<u64> {
     let text = text.replace('_', "").to_ascii_lowercase();
@@ -34,7 +34,7 @@ pub(super) fn parse_integer(text: &str) -> Option<u64> {
     u64::from_str_radix(digits, radix).ok()
 }
 
-/// Parses the values of `time.ParseDuration`. A negative duration becomes zero.
+/// Parses a duration as Go's `time.ParseDuration` does, except that a negative one becomes zero.
 pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_gos_units() {
+    fn durations_follow_go_syntax() {
         let cases = [
             ("0", Some(0)),
             ("-5s", Some(0)),

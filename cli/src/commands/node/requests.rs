@@ -1,5 +1,7 @@
-//! What a running node can be asked. An order is a file in its state folder: it is carried out by
-//! the node, also when that is started later.
+//! The subcommands of `etcdr node`, which query or control the local supervisor.
+//!
+//! A request to the supervisor (an `Order`) is a file in its state directory. If the supervisor is
+//! not running, it processes the request when it starts.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,8 +22,8 @@ use crate::failure::Result;
 use crate::options::Global;
 use crate::{context, output, progress};
 
-/// How often the node's status is read while it carries something out.
-const LOOK: Duration = Duration::from_millis(300);
+/// The interval at which the supervisor's status is read while it processes a request.
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// What a node can be asked.
 #[derive(Debug, clap::Subcommand)]
@@ -79,66 +81,77 @@ pub(super) struct Sure {
     yes: bool,
 }
 
-const REPLACE: &str = "This abandons the member's data. The supervisor performs each of these \
-    steps only if the other members keep quorum after it:\n1. Remove the old member from the \
+/// The explanation that `etcdr node replace` prints without `--yes`.
+const REPLACE_PREVIEW: &str = "This abandons the member's data. The supervisor performs each of \
+    these steps only if the other members keep quorum after it:\n1. Remove the old member from the \
     cluster.\n2. Add a new member as a learner.\n3. Move the old data aside, and start etcd with \
     an empty data directory.\n4. Promote the learner once it has caught up.";
-const LEAVE: &str = "This permanently removes the member from its cluster, provided that the other \
-                     members keep quorum. etcd then stops, and its data is moved aside.";
+/// The explanation that `etcdr node leave` prints without `--yes`.
+const LEAVE_PREVIEW: &str = "This permanently removes the member from its cluster, provided that \
+    the other members keep quorum. etcd then stops, and its data is moved aside.";
 
 impl Request {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let folder = NodeFolder::new(&global.settings.config.node.state_dir);
+        let state_dir = NodeFolder::new(&global.settings.config.node.state_dir);
         let order = match self {
-            Self::Status => return status(global, &folder),
-            Self::Promote => return promote(global, &folder).await,
+            Self::Status => return print_status(global, &state_dir),
+            Self::Promote => return promote_learner(global, &state_dir).await,
             Self::Recover { name, give_up, sure } => {
-                return recover(global, &folder, name, &give_up, sure.yes).await;
+                return propose_recovery(global, &state_dir, name, &give_up, sure.yes).await;
             }
             Self::Retry => Order::Retry,
             Self::Adopt => Order::Adopt,
             Self::Replace { endpoint, sure } if sure.yes => Order::Replace { endpoints: endpoint },
             Self::Leave { sure } if sure.yes => Order::Leave,
-            Self::Replace { .. } => return only_shown(REPLACE),
-            Self::Leave { .. } => return only_shown(LEAVE),
+            Self::Replace { .. } => return print_preview(REPLACE_PREVIEW),
+            Self::Leave { .. } => return print_preview(LEAVE_PREVIEW),
         };
-        let wanted = if order == Order::Leave { NodePhase::Resting } else { NodePhase::Running };
-        let asked = context::now();
-        folder.order(&order)?;
-        follow(&folder, asked, wanted, &stop).await
+
+        let expected_phase =
+            if order == Order::Leave { NodePhase::Resting } else { NodePhase::Running };
+        let requested_at = context::now();
+        state_dir.order(&order)?;
+        follow_request(&state_dir, requested_at, expected_phase, &stop).await
     }
 }
 
-fn only_shown(what: &str) -> Result<ExitCode> {
-    output::lines(&what.lines().map(str::to_owned).collect::<Vec<_>>())?;
+/// Prints what a command would do, for a run without `--yes`.
+fn print_preview(preview: &str) -> Result<ExitCode> {
+    output::lines(&preview.lines().map(str::to_owned).collect::<Vec<_>>())?;
     output::say("Nothing was changed. Add --yes to proceed.");
     Ok(ExitCode::Done)
 }
 
-fn status(global: &Global, folder: &NodeFolder) -> Result<ExitCode> {
-    let (node, record) = (folder.status()?, folder.record()?);
-    let good = node.as_ref().is_some_and(|node| node.phase == NodePhase::Running && runs(node));
+/// Prints the supervisor's status. The exit code is 0 only if the supervisor and etcd are running.
+fn print_status(global: &Global, state_dir: &NodeFolder) -> Result<ExitCode> {
+    let node = state_dir.status()?;
+    let record = state_dir.record()?;
+    let is_healthy = node
+        .as_ref()
+        .is_some_and(|node| node.phase == NodePhase::Running && is_supervisor_running(node));
+
     let report = NodeStatusReport {
         member_id: record.as_ref().map(|record| record.member_id),
         cluster_id: record.as_ref().map(|record| record.cluster_id),
         members: record.map(|record| record.members).unwrap_or_default(),
         node,
     };
-    output::print(global.output, report, human)?;
-    Ok(if good { ExitCode::Done } else { ExitCode::Warnings })
+
+    output::print(global.output, report, render_text)?;
+    Ok(if is_healthy { ExitCode::Done } else { ExitCode::Warnings })
 }
 
-/// Whether the process that wrote a status is there.
-fn runs(status: &NodeStatus) -> bool {
+/// Returns `true` if the supervisor process that wrote `status` still exists.
+fn is_supervisor_running(status: &NodeStatus) -> bool {
     Path::new("/proc").join(status.etcdr_pid.to_string()).exists()
 }
 
-fn human(report: &NodeStatusReport) -> String {
+fn render_text(report: &NodeStatusReport) -> String {
     let mut lines = Vec::new();
     match &report.node {
         None => lines.push("the supervisor has never run on this host".to_owned()),
         Some(node) => {
-            if !runs(node) {
+            if !is_supervisor_running(node) {
                 lines.push("the supervisor is not running; its last status was:".to_owned());
             }
             lines.push(format!("{}: {}", node.phase.name(), node.why));
@@ -149,14 +162,15 @@ fn human(report: &NodeStatusReport) -> String {
             lines.push(format!("etcd {}{pid}", node.etcd_version));
         }
     }
+
     let rows: Vec<[String; 4]> = report
         .members
         .iter()
         .map(|member| {
-            let own = if Some(member.id) == report.member_id { " (local)" } else { "" };
-            let votes = if member.learner { "no" } else { "yes" };
-            let name = format!("{}{own}", member.name);
-            [member.id.to_string(), name, votes.to_owned(), member.client_urls.join(",")]
+            let local_marker = if Some(member.id) == report.member_id { " (local)" } else { "" };
+            let voting = if member.learner { "no" } else { "yes" };
+            let name = format!("{}{local_marker}", member.name);
+            [member.id.to_string(), name, voting.to_owned(), member.client_urls.join(",")]
         })
         .collect();
     if !rows.is_empty() {
@@ -166,13 +180,15 @@ fn human(report: &NodeStatusReport) -> String {
     lines.join("\n")
 }
 
-/// Lets a learner vote, as the other members see fit.
-async fn promote(global: &Global, folder: &NodeFolder) -> Result<ExitCode> {
+/// Promotes a learner to a voting member, if the other members accept the promotion.
+async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<ExitCode> {
     let connect = global.settings.own_member()?;
-    let known = folder.record()?.map(|record| record.members).unwrap_or_default();
-    let known = known.into_iter().flat_map(|member| member.client_urls);
-    let endpoints: Vec<String> = [connect.endpoint.clone()].into_iter().chain(known).collect();
-    let refused = |what: String| CliError {
+    let members = state_dir.record()?.map(|record| record.members).unwrap_or_default();
+    let member_urls = members.into_iter().flat_map(|member| member.client_urls);
+    let endpoints: Vec<String> =
+        [connect.endpoint.clone()].into_iter().chain(member_urls).collect();
+
+    let promotion_error = |what: String| CliError {
         what,
         safe: "The cluster membership was not changed.".into(),
         next: "Retry once the learner has caught up. Run `etcdctl member list` to see which \
@@ -180,39 +196,44 @@ async fn promote(global: &Global, folder: &NodeFolder) -> Result<ExitCode> {
             .into(),
         code: ExitCode::Failed,
     };
+
     let others = Others::ask(&connect, &endpoints, None).await;
-    let others = others.map_err(|obstacle| refused(obstacle.to_string()))?;
+    let others = others.map_err(|obstacle| promotion_error(obstacle.to_string()))?;
     let Some(learner) = others.learner() else {
         output::say("there is no learner to promote");
         return Ok(ExitCode::Done);
     };
-    others.promote(learner).await.map_err(|obstacle| refused(obstacle.to_string()))?;
+
+    others.promote(learner).await.map_err(|obstacle| promotion_error(obstacle.to_string()))?;
     output::say(format!("promoted {learner} to a voting member"));
     Ok(ExitCode::Done)
 }
 
-/// Makes the plan of a recovery, and writes it down where that is confirmed.
-async fn recover(
+/// Plans the recovery of a lost cluster, and stores the plan in the repository if `is_confirmed`.
+async fn propose_recovery(
     global: &Global,
-    folder: &NodeFolder,
+    state_dir: &NodeFolder,
     snapshot: Option<SnapshotName>,
     given_up: &[String],
-    yes: bool,
+    is_confirmed: bool,
 ) -> Result<ExitCode> {
-    let record = folder.record()?.ok_or_else(|| CliError {
+    let record = state_dir.record()?.ok_or_else(|| CliError {
         what: "the supervisor has never run an etcd member on this host".to_owned(),
         safe: "Nothing was changed.".into(),
         next: "Run this command on a host that ran a member of the lost cluster.".into(),
         code: ExitCode::NotCovered,
     })?;
-    let (repository, identities) = (global.open().await?, global.identities()?);
-    // What is in the place of a plan and is none must go first.
+
+    let repository = global.open().await?;
+    let identities = global.identities()?;
+    // Fail early if an invalid object occupies the plan's key: it must be removed first.
     confirmed(&repository, &global.cluster, record.cluster_id).await?;
+
     let memory = Memory::of(&global.settings);
     let folding = Folding {
         settings: &global.settings,
         room: super::etcd_settings(&global.settings.config.node)
-            .map_or_else(|_| folder.path().to_owned(), |etcd| etcd.data_dir().to_owned()),
+            .map_or_else(|_| state_dir.path().to_owned(), |etcd| etcd.data_dir().to_owned()),
         nonce: u32::from_le_bytes(context::random()?),
         tool_version: context::VERSION.to_owned(),
         clock: &context::now,
@@ -230,23 +251,28 @@ async fn recover(
         token: format!("etcdr-{}", context::random_hex::<8>()?),
         now: context::now(),
     };
+
     let proposal = proposing.propose().await?;
-    show(&proposal)?;
-    if !yes {
+    print_proposal(&proposal)?;
+
+    if !is_confirmed {
         output::say("The recovery has not started. Add --yes to confirm this plan.");
         return Ok(ExitCode::Done);
     }
-    let key = global.settings.signing_key()?;
-    if repository.propose_recovery(&global.cluster, &proposal.plan, key.as_ref()).await? {
+
+    let signing_key = global.settings.signing_key()?;
+    if repository.propose_recovery(&global.cluster, &proposal.plan, signing_key.as_ref()).await? {
         output::say("Plan confirmed. Run `etcdr node status` to follow the recovery.");
         return Ok(ExitCode::Done);
     }
-    // Unless no node would follow it: then it says what to do.
+
+    // Another plan is already confirmed. If no node could follow it, fail with advice instead.
     if let Some(plan) = confirmed(&repository, &global.cluster, record.cluster_id).await?
         && let Ok(etcd) = super::etcd_settings(&global.settings.config.node)
     {
-        let what = (&global.cluster, &plan);
-        Prepared::new(&repository, what, &etcd, &identities, &memory, context::now()).await?;
+        let cluster_and_plan = (&global.cluster, &plan);
+        Prepared::new(&repository, cluster_and_plan, &etcd, &identities, &memory, context::now())
+            .await?;
     }
     output::notice(
         &NoticeKind::NodeOtherPlan
@@ -255,8 +281,8 @@ async fn recover(
     Ok(ExitCode::Warnings)
 }
 
-/// Shows what all nodes would restore.
-fn show(proposal: &Proposal) -> Result<()> {
+/// Prints the plan that all nodes would follow, and its warnings.
+fn print_proposal(proposal: &Proposal) -> Result<()> {
     let Proposal { plan, left_out, .. } = proposal;
     if let Some(error) = left_out {
         output::notice(&NoticeKind::NodeChangesExcluded.with(format!(
@@ -265,6 +291,7 @@ fn show(proposal: &Proposal) -> Result<()> {
         )));
     }
     output::notices(&proposal.notices(), false);
+
     let names: Vec<_> = plan.members.iter().map(|member| member.name.clone()).collect();
     let mut lines = vec![
         format!("lost cluster   {}", plan.lost),
@@ -281,28 +308,29 @@ fn show(proposal: &Proposal) -> Result<()> {
     output::lines(&lines)
 }
 
-/// Shows what the node does about an order, until it has carried it out or stops trying.
-async fn follow(
-    folder: &NodeFolder,
-    asked: DateTime<Utc>,
-    wanted: NodePhase,
+/// Prints the supervisor's progress on a request until it completes or stops trying.
+async fn follow_request(
+    state_dir: &NodeFolder,
+    requested_at: DateTime<Utc>,
+    expected_phase: NodePhase,
     stop: &StopFlag,
 ) -> Result<ExitCode> {
     let mut last_printed = None;
     while !stop.is_raised() {
-        let Some(status) = folder.status()?.filter(runs) else {
+        let Some(status) = state_dir.status()?.filter(is_supervisor_running) else {
             output::say(
                 "the supervisor is not running; it will process this request when it starts",
             );
             return Ok(ExitCode::Done);
         };
-        if status.since > asked && last_printed.as_ref() != Some(&status) {
+
+        if status.since > requested_at && last_printed.as_ref() != Some(&status) {
             output::say(format!("{}: {}", status.phase.name(), status.why));
             if !status.next.is_empty() {
                 output::say(format!("next: {}", status.next));
             }
             match status.phase {
-                phase if phase == wanted => return Ok(ExitCode::Done),
+                phase if phase == expected_phase => return Ok(ExitCode::Done),
                 NodePhase::Running | NodePhase::Resting => return Ok(ExitCode::Failed),
                 NodePhase::Waiting => {
                     output::say("the supervisor will retry automatically");
@@ -311,7 +339,8 @@ async fn follow(
                 _ => last_printed = Some(status),
             }
         }
-        tokio::time::sleep(LOOK).await;
+
+        tokio::time::sleep(STATUS_POLL_INTERVAL).await;
     }
     Ok(ExitCode::Interrupted)
 }

@@ -1,4 +1,4 @@
-//! The output of `etcdr recover` for people.
+//! Renders the progress and results of `etcdr recover` as text.
 
 use etcdr_operations::recover::{Event, Situation};
 use etcdr_schemas::escape::escape;
@@ -7,28 +7,29 @@ use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 use crate::commands::comparison;
 use crate::{output, prose};
 
-/// Prints progress on stderr.
-pub(super) fn event(event: Event<'_>) {
+/// Prints a progress event on stderr.
+pub(super) fn print_event(event: Event<'_>) {
     match event {
         Event::Info(text) => output::say(text),
         Event::Waiting(what) => output::say(format!("{:10}Waiting for {what}", "")),
         Event::Step(step) => {
-            let (seconds, tenths) = (step.milliseconds / 1000, step.milliseconds % 1000 / 100);
+            let seconds = step.milliseconds / 1000;
+            let tenths = step.milliseconds % 1000 / 100;
             output::say(format!("{seconds:4}.{tenths} s  {}", step.what));
         }
         Event::Notice(notice) => output::notice(notice),
     }
 }
 
-/// Renders a run that changed nothing. What to do next comes last, where it stays on the screen.
-pub(super) fn preview(report: &RecoverReport, situation: Situation) -> String {
-    let verdict = verdict(situation);
+/// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
+pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> String {
+    let verdict = describe_situation(situation);
     let mut lines = vec![prose::hanging(&format!("Host {}: {verdict}", report.host), 2)];
-    lines.extend(report.found.iter().map(|finding| item(finding)));
+    lines.extend(report.found.iter().map(|finding| list_item(finding)));
 
-    // The data directory is among the findings.
+    // Skip the data directory itself, which is already listed among the findings.
     let copies = report.survivors.iter().filter(|database| !report.found.contains(database));
-    let copies: Vec<_> = copies.map(|database| item(database)).collect();
+    let copies: Vec<_> = copies.map(|database| list_item(database)).collect();
     if !copies.is_empty() {
         lines.push("Other databases on this host (use with --from DIR)".to_owned());
         lines.extend(copies);
@@ -38,9 +39,10 @@ pub(super) fn preview(report: &RecoverReport, situation: Situation) -> String {
         lines.push("Backups".to_owned());
     }
     for point in &report.moments {
-        let revision = point.revision.map(|at| format!("revision {at}, ")).unwrap_or_default();
+        let revision =
+            point.revision.map(|revision| format!("revision {revision}, ")).unwrap_or_default();
         let time = point.at.format("%F %T UTC");
-        lines.push(item(&format!("--to {}: {revision}{time}, {}", point.name, point.what)));
+        lines.push(list_item(&format!("--to {}: {revision}{time}, {}", point.name, point.what)));
     }
 
     lines.extend(report.comparison.iter().flat_map(comparison::render));
@@ -55,12 +57,12 @@ pub(super) fn preview(report: &RecoverReport, situation: Situation) -> String {
         _ => " A restore is not recommended; --restore overrides this.",
     };
     lines.push(format!("Nothing was changed.{advice}"));
-    lines.extend(instructions(&report.instructions));
+    lines.extend(render_instructions(&report.instructions));
     lines.join("\n")
 }
 
-/// Summarizes the diagnosis.
-const fn verdict(situation: Situation) -> &'static str {
+/// Returns a one-line summary of the diagnosis.
+const fn describe_situation(situation: Situation) -> &'static str {
     match situation {
         Situation::Healthy => "the cluster is healthy",
         Situation::ObjectsDeleted => "the cluster is healthy, but objects were deleted",
@@ -88,7 +90,7 @@ const fn verdict(situation: Situation) -> &'static str {
 }
 
 /// Renders a run that made changes.
-pub(super) fn result(report: &RecoverReport, undo_command: Option<&str>) -> String {
+pub(super) fn render_result(report: &RecoverReport, undo_command: Option<&str>) -> String {
     let seconds = report.steps.iter().map(|step| step.milliseconds).sum::<u64>() / 1000;
     let mut lines = vec![if report.running {
         format!("Recovered {} in {seconds} s.", report.host)
@@ -99,7 +101,7 @@ pub(super) fn result(report: &RecoverReport, undo_command: Option<&str>) -> Stri
     }];
     lines.extend(undo_command.map(|command| format!("To undo it, run: {}", escape(command))));
 
-    // `next` repeats each instruction on one line.
+    // `report.next` repeats each instruction as one line. Skip those, as they are printed below.
     let is_instruction = |text: &&String| {
         let mut commands = report.instructions.iter().flat_map(|step| step.commands.last());
         commands.any(|command| text.ends_with(command))
@@ -107,22 +109,23 @@ pub(super) fn result(report: &RecoverReport, undo_command: Option<&str>) -> Stri
     let tasks: Vec<_> = report.next.iter().filter(|text| !is_instruction(text)).collect();
     if !tasks.is_empty() {
         lines.push("Remaining steps".to_owned());
-        lines.extend(tasks.into_iter().map(|task| item(task)));
+        lines.extend(tasks.into_iter().map(|task| list_item(task)));
     }
-    lines.extend(instructions(&report.instructions));
+    lines.extend(render_instructions(&report.instructions));
     lines.join("\n")
 }
 
-fn item(text: &str) -> String {
+/// Formats `text` as an indented list item.
+fn list_item(text: &str) -> String {
     prose::hanging(&format!("  {text}"), 4)
 }
 
-/// Commands are never wrapped, so that they can be copied.
-fn instructions(instructions: &[RecoverInstruction]) -> Vec<String> {
+/// Renders the instructions for each host. Commands are never wrapped, so that they can be copied.
+fn render_instructions(instructions: &[RecoverInstruction]) -> Vec<String> {
     let mut lines = Vec::new();
     for RecoverInstruction { host, why, commands } in instructions {
-        let place = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
-        lines.push(prose::hanging(&format!("{place}{why}"), 0));
+        let host_label = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
+        lines.push(prose::hanging(&format!("{host_label}{why}"), 0));
         if !commands.is_empty() {
             lines.push(format!("  {}", commands.join(" &&\n  ")));
         }

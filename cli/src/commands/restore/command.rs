@@ -1,4 +1,4 @@
-//! How a restore is typed on another machine, up to the flags of its target.
+//! Builds the command that repeats a restore on another host, without the target flags.
 
 use std::path::Path;
 
@@ -10,23 +10,31 @@ use crate::context::absolute;
 use crate::failure::Result;
 use crate::options::{Global, is_reusable};
 
-/// The command, complete: the snapshot's id and not `latest`, which may move on, and all settings
-/// as flags, because the other machine may have another environment.
-pub(super) fn typed(file: Option<&Path>, source: &Source, global: &Global) -> Result<String> {
+/// Returns an `etcdr restore` command that restores the same source on another host.
+///
+/// The command names the snapshot by ID, because `latest` may change. It passes all settings as
+/// flags, because the other host may have a different environment.
+pub(super) fn portable_command(
+    file: Option<&Path>,
+    source: &Source,
+    global: &Global,
+) -> Result<String> {
     if let Some(file) = file {
-        return Ok(format!("etcdr restore --file {}", path(file)?));
+        return Ok(format!("etcdr restore --file {}", quote_path(file)?));
     }
+
     let config = &global.settings.config;
     let mut words = vec!["etcdr restore".to_owned(), quote(&source.label)];
     if let Some(file) = global.config_path() {
-        words.push(format!("--config {}", path(&file)?));
+        words.push(format!("--config {}", quote_path(&file)?));
     }
-    words.push(format!("--repository {}", location(&config.repository.url)?));
+    words.push(format!("--repository {}", quote_location(&config.repository.url)?));
     words.push(format!("--cluster {}", quote(global.cluster.as_str())));
+
     for identity in &config.restore.identities {
-        // The identity may also have come from a pipe or from the environment.
+        // A decryption key from a pipe or the environment has no path that can be reused.
         let file = Path::new(identity);
-        let file = if is_reusable(file) { path(file)? } else { "IDENTITY-FILE".to_owned() };
+        let file = if is_reusable(file) { quote_path(file)? } else { "IDENTITY-FILE".to_owned() };
         words.push(format!("--identity {file}"));
     }
     for (flag, file) in [
@@ -34,25 +42,27 @@ pub(super) fn typed(file: Option<&Path>, source: &Source, global: &Global) -> Re
         ("--store-cacert", &config.repository.cacert),
     ] {
         if let Some(file) = file {
-            words.push(format!("{flag} {}", path(Path::new(file))?));
+            words.push(format!("{flag} {}", quote_path(Path::new(file))?));
         }
     }
     Ok(words.join(" "))
 }
 
-/// A URL, or a directory on this machine.
-fn location(text: &str) -> Result<String> {
+/// Quotes a repository location for the shell, and makes it absolute if it is a local directory.
+fn quote_location(text: &str) -> Result<String> {
     if let Some(url) = text.strip_prefix(FILES) {
-        return Ok(format!("{FILES}{}", location(url)?));
+        return Ok(format!("{FILES}{}", quote_location(url)?));
     }
+
     let relative = text.strip_prefix("file:").filter(|rest| !rest.starts_with("//"));
     match relative.or_else(|| text.starts_with(['/', '.']).then_some(text)) {
-        Some(directory) => path(Path::new(directory)),
+        Some(directory) => quote_path(Path::new(directory)),
         None => Ok(quote(text)),
     }
 }
 
-fn path(path: &Path) -> Result<String> {
+/// Returns the absolute form of `path`, quoted for the shell.
+fn quote_path(path: &Path) -> Result<String> {
     Ok(quote(&absolute(path)?.display().to_string()))
 }
 
@@ -61,15 +71,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_printed_in_full_however_it_was_typed() {
-        let here = std::path::absolute(".").unwrap().display().to_string();
-        for (typed, tail) in [("file:repo", "/repo"), ("./a:b", "/a:b"), ("/x/y", "/x/y")] {
-            let printed = location(typed).unwrap();
-            let whole = printed.starts_with('/') && printed.ends_with(tail);
-            assert!(whole && (typed.starts_with('/') || printed.contains(&here)), "{printed}");
+    fn repository_directories_become_absolute_and_urls_are_unchanged() {
+        let current_dir = std::path::absolute(".").unwrap().display().to_string();
+        for (input, suffix) in [("file:repo", "/repo"), ("./a:b", "/a:b"), ("/x/y", "/x/y")] {
+            let printed = quote_location(input).unwrap();
+            let is_absolute = printed.starts_with('/') && printed.ends_with(suffix);
+            assert!(
+                is_absolute && (input.starts_with('/') || printed.contains(&current_dir)),
+                "{printed}"
+            );
         }
+
         for url in ["s3://bucket/etcd", "file:///x/y", "az://c"] {
-            assert_eq!(location(url).unwrap(), url);
+            assert_eq!(quote_location(url).unwrap(), url);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The flags that choose what of a snapshot is restored: from the flags to the engine's types.
+//! The flags that select which data a restore keeps, and their conversion to a `Selection`.
 
 use chrono::{DateTime, Utc};
 use clap::ValueEnum;
@@ -66,14 +66,14 @@ enum HistoryArg {
 }
 
 impl ContentFlags {
-    /// What was typed; `history` counts where nothing was said of it.
-    pub(super) fn selection(&self, history: History) -> Selection {
+    /// Converts the flags into a selection. `default_history` applies if `--history` is not set.
+    pub(super) fn selection(&self, default_history: History) -> Selection {
         Selection {
             rebuild: self.rebuild,
             only_prefixes: self.only_prefix.clone(),
             exclude_prefixes: self.exclude_prefix.clone(),
             history: match self.history {
-                None => history,
+                None => default_history,
                 Some(HistoryArg::All) => History::All,
                 Some(HistoryArg::Current) => History::Current,
             },

@@ -1,5 +1,5 @@
-//! `etcdr snapshot restore FILE`: flags and defaults of `etcdutl snapshot restore`, carried out as
-//! a restore like any.
+//! `etcdr snapshot restore FILE`: runs a normal restore with the flags and defaults of
+//! `etcdutl snapshot restore`.
 
 use std::path::PathBuf;
 
@@ -12,8 +12,8 @@ use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use super::content::ContentFlags;
 use super::replay::ReplayFlags;
-use super::targets::{LOCAL, TargetFlags};
-use super::{Args as RestoreArgs, bump};
+use super::targets::{DEFAULT_PEER_URL, TargetFlags};
+use super::{Args as RestoreArgs, parse_bump};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -66,7 +66,7 @@ pub(in crate::commands) struct Args {
     skip_hash_check: bool,
 
     /// Bump the revision by N, so that clients never see it go backward
-    #[arg(long, value_name = "N", default_value = "0", value_parser = bump)]
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_bump)]
     bump_revision: Bump,
 
     /// Mark all revisions before the bumped one as compacted
@@ -80,8 +80,8 @@ impl Args {
         global: &Global,
         stop: StopFlag,
     ) -> Result<ExitCode> {
-        let is_name = |text: &str| text.parse::<SnapshotName>().is_ok();
-        if !self.file.exists() && self.file.to_str().is_some_and(is_name) {
+        let is_snapshot_name = |text: &str| text.parse::<SnapshotName>().is_ok();
+        if !self.file.exists() && self.file.to_str().is_some_and(is_snapshot_name) {
             return Err(CliError::usage(
                 format!("no such file: {}", self.file.display()),
                 message![
@@ -92,12 +92,13 @@ impl Args {
             )
             .into());
         }
+
         let restored = RestoreArgs::from(self).run(global, stop).await;
         if let Err(error) = &restored
             && let Some(Error::Engine(EngineError::Digest { expected, actual })) =
                 error.downcast_ref()
         {
-            // The words that scripts for etcd's tools look for.
+            // Scripts written for etcd's tools match on this exact wording.
             output::say(format!("Error: expected sha256 {expected}, got {actual}"));
         }
         restored
@@ -107,8 +108,11 @@ impl Args {
 impl From<Args> for RestoreArgs {
     fn from(args: Args) -> Self {
         let data_dir = args.data_dir.unwrap_or_else(|| format!("{}.etcd", args.name).into());
-        let urls = args.initial_advertise_peer_urls.as_deref().unwrap_or(LOCAL).split(',');
-        let alone: Vec<_> = urls.map(|url| format!("{}={url}", args.name)).collect();
+        let urls =
+            args.initial_advertise_peer_urls.as_deref().unwrap_or(DEFAULT_PEER_URL).split(',');
+        let single_member_cluster: Vec<_> =
+            urls.map(|url| format!("{}={url}", args.name)).collect();
+
         Self {
             snapshot: None,
             file: Some(args.file),
@@ -116,13 +120,15 @@ impl From<Args> for RestoreArgs {
                 data_dir: Some(data_dir),
                 all_members: None,
                 name: Some(args.name),
-                initial_cluster: Some(args.initial_cluster.unwrap_or_else(|| alone.join(","))),
+                initial_cluster: Some(
+                    args.initial_cluster.unwrap_or_else(|| single_member_cluster.join(",")),
+                ),
                 initial_cluster_token: Some(args.initial_cluster_token),
                 initial_advertise_peer_urls: args.initial_advertise_peer_urls,
                 wal_dir: args.wal_dir,
             },
             content: ContentFlags::default(),
-            replay: ReplayFlags::NONE,
+            replay: ReplayFlags::NO_REPLAY,
             skip_hash_check: args.skip_hash_check,
             bump_revision: args.bump_revision,
             mark_compacted: args.mark_compacted,

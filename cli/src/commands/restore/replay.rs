@@ -27,24 +27,30 @@ pub(super) struct ReplayFlags {
 }
 
 impl ReplayFlags {
-    /// The flags of `--no-replay`.
-    pub(super) const NONE: Self = Self { replay: None, no_replay: true, allow_data_loss: false };
+    /// The flag values that correspond to `--no-replay`.
+    pub(super) const NO_REPLAY: Self =
+        Self { replay: None, no_replay: true, allow_data_loss: false };
 
-    /// Returns the options, or `None` for `--no-replay`. `own_wal` is the separate WAL directory of
-    /// the source, if it is known.
-    pub(super) fn options(&self, own_wal: Option<&Path>) -> Option<ReplayOptions> {
+    /// Returns the replay options, or `None` for `--no-replay`. `source_wal_dir` is the source's
+    /// separate WAL directory, if known.
+    pub(super) fn options(&self, source_wal_dir: Option<&Path>) -> Option<ReplayOptions> {
         (!self.no_replay).then(|| ReplayOptions {
-            wal: self.replay.as_deref().or(own_wal).map(Path::to_owned),
+            wal: self.replay.as_deref().or(source_wal_dir).map(Path::to_owned),
             allow_empty_base: true,
             allow_data_loss: self.allow_data_loss,
         })
     }
 
-    /// Returns the flags that restore the same data on another host, each after a space.
-    pub(super) fn typed(&self, file: Option<&Path>, own_wal: Option<&Path>) -> Result<String> {
-        let Some(options) = self.options(own_wal) else {
+    /// Returns the flags that repeat this replay on another host, each preceded by a space.
+    pub(super) fn portable_flags(
+        &self,
+        file: Option<&Path>,
+        source_wal_dir: Option<&Path>,
+    ) -> Result<String> {
+        let Some(options) = self.options(source_wal_dir) else {
             return Ok(if file.is_some_and(Path::is_dir) { " --no-replay" } else { "" }.to_owned());
         };
+
         let mut flags = String::new();
         if let Some(wal) = &options.wal {
             flags += &format!(" --replay {}", quote(&absolute(wal)?.display().to_string()));

@@ -1,4 +1,4 @@
-//! Which members a restore writes, and where: from the flags to the engine's types.
+//! The flags that select the members to restore and their directories.
 
 use std::path::PathBuf;
 
@@ -54,96 +54,123 @@ pub(super) struct TargetFlags {
     pub(super) wal_dir: Option<PathBuf>,
 }
 
-/// What nobody can join from another machine.
-pub(super) const LOCAL: &str = "http://localhost:2380";
+/// The default peer URL. Members on other hosts cannot reach it.
+pub(super) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
-/// The members of a restore.
+/// The membership of the new cluster, and the members that this restore writes.
 pub(super) struct Members {
     pub(super) cluster: InitialCluster,
     pub(super) targets: Vec<Target>,
-    /// Where names and URLs are from that were not typed.
+    /// A notice about the member name or peer URL, if either was inferred rather than specified.
     pub(super) note: Option<Notice>,
 }
 
 impl TargetFlags {
-    /// The directory that is written first.
+    /// Returns the absolute path of the directory written first: `--data-dir` or `--all-members`.
     pub(super) fn first_dir(&self) -> Result<PathBuf> {
-        let dir = self.data_dir.as_ref().or(self.all_members.as_ref()).ok_or_else(no_target)?;
+        let dir =
+            self.data_dir.as_ref().or(self.all_members.as_ref()).ok_or_else(no_target_error)?;
         absolute(dir)
     }
 
-    /// The cluster and the members to write. `former` are those of the snapshot; with `replace`,
-    /// the data directory says who its member is.
-    pub(super) fn resolve(&self, former: &[FormerMember], replace: bool) -> Result<Members> {
+    /// Determines the new cluster and the members to write.
+    ///
+    /// A name or peer URL that the flags omit is taken from the existing data directory if
+    /// `replace` is set, or else from this host's entry in `snapshot_members`.
+    pub(super) fn resolve(
+        &self,
+        snapshot_members: &[FormerMember],
+        replace: bool,
+    ) -> Result<Members> {
         if let (Some(root), Some(cluster)) = (&self.all_members, &self.initial_cluster) {
             let cluster = InitialCluster::parse(cluster)?;
-            let targets = all(&absolute(root)?, &cluster);
+            let targets = targets_for_all_members(&absolute(root)?, &cluster);
             return Ok(Members { cluster, targets, note: None });
         }
-        let data_dir = absolute(self.data_dir.as_deref().ok_or_else(no_target)?)?;
+
+        let data_dir = absolute(self.data_dir.as_deref().ok_or_else(no_target_error)?)?;
         let wal_dir = self.wal_dir.as_deref().map(absolute).transpose()?;
-        let typed = self.initial_cluster.as_deref().map(InitialCluster::parse).transpose()?;
-        let old = replace.then(|| old_member(&data_dir, wal_dir.as_deref())).flatten();
-        let known = match old.and_then(|old| old.member) {
+        let specified_cluster =
+            self.initial_cluster.as_deref().map(InitialCluster::parse).transpose()?;
+
+        let replaced = replace.then(|| old_member(&data_dir, wal_dir.as_deref())).flatten();
+        let inferred = match replaced.and_then(|replaced| replaced.member) {
             Some(member) => Some(("the replaced data directory", member)),
-            None => self.of_this_host(former).map(|member| ("the snapshot", member)),
+            None => self.find_local_member(snapshot_members).map(|member| ("the snapshot", member)),
         };
-        // What cannot be a member is no help.
-        let known = known.filter(|(_, known)| InitialCluster::parse(&alone(known)).is_ok());
-        let only = typed.as_ref().and_then(|typed| {
-            let mut names = typed.names();
+        // Ignore an inferred member that would not form a valid cluster.
+        let inferred = inferred
+            .filter(|(_, member)| InitialCluster::parse(&single_member_cluster(member)).is_ok());
+
+        let only_name = specified_cluster.as_ref().and_then(|cluster| {
+            let mut names = cluster.names();
             names.next().filter(|_| names.next().is_none())
         });
-        let name = self.name.as_deref().or(only);
-        let name = name.or(known.as_ref().map(|(_, known)| known.name.as_str()));
+        let name = self.name.as_deref().or(only_name);
+        let name = name.or(inferred.as_ref().map(|(_, member)| member.name.as_str()));
         let name = name.unwrap_or("default").to_owned();
+
         let advertise = self.initial_advertise_peer_urls.as_deref();
-        let urls: Vec<String> = match (advertise, &known) {
+        let urls: Vec<String> = match (advertise, &inferred) {
             (Some(urls), _) => urls.split(',').map(str::to_owned).collect(),
-            (None, Some((_, known))) => known.peer_urls.clone(),
-            (None, None) => vec![LOCAL.to_owned()],
+            (None, Some((_, member))) => member.peer_urls.clone(),
+            (None, None) => vec![DEFAULT_PEER_URL.to_owned()],
         };
-        let whose = known.as_ref().map(|(whose, _)| *whose);
-        let note = self.note(&name, &urls, whose, only.is_some());
+
+        let origin = inferred.as_ref().map(|(origin, _)| *origin);
+        let note = self.inference_notice(&name, &urls, origin, only_name.is_some());
+
         let member = FormerMember { name, peer_urls: urls, client_urls: Vec::new() };
-        let cluster = typed.map_or_else(|| InitialCluster::parse(&alone(&member)), Ok)?;
+        let cluster = specified_cluster
+            .map_or_else(|| InitialCluster::parse(&single_member_cluster(&member)), Ok)?;
         let advertise = advertise.map(membership::parse_urls).transpose()?;
         let target = Target { name: member.name, data_dir, wal_dir, advertise };
         Ok(Members { cluster, targets: vec![target], note })
     }
 
-    /// The member of the snapshot that this host was: the only one with an address of it.
-    fn of_this_host(&self, former: &[FormerMember]) -> Option<FormerMember> {
-        let named = |member: &&FormerMember| {
+    /// Returns the snapshot's member whose peer URL points to this host, if there is exactly one.
+    fn find_local_member(&self, snapshot_members: &[FormerMember]) -> Option<FormerMember> {
+        let has_matching_name = |member: &&FormerMember| {
             !member.name.is_empty() && self.name.as_ref().is_none_or(|name| *name == member.name)
         };
         let host_name = machine_name();
-        let here = |member: &&FormerMember| {
+        let is_on_this_host = |member: &&FormerMember| {
             member.peer_urls.iter().any(|url| this_host::has_url(&host_name, url))
         };
-        let mut found = former.iter().filter(named).filter(here);
-        found.next().filter(|_| found.next().is_none()).cloned()
+
+        let mut candidates =
+            snapshot_members.iter().filter(has_matching_name).filter(is_on_this_host);
+        candidates.next().filter(|_| candidates.next().is_none()).cloned()
     }
 
-    /// Where name and peer URL are from, as far as nobody typed them.
-    fn note(&self, name: &str, urls: &[String], whose: Option<&str>, only: bool) -> Option<Notice> {
-        let (named, urls) = (self.name.is_some() || only, urls.join(","));
-        let placed = self.initial_cluster.is_some() || self.initial_advertise_peer_urls.is_some();
-        match (whose, named, placed) {
+    /// Returns a notice about a member name or peer URL that was not specified on the command line.
+    ///
+    /// `origin` describes where the values were inferred from. `is_only_member` is `true` if
+    /// `--initial-cluster` lists a single member, which then provides the name.
+    fn inference_notice(
+        &self,
+        name: &str,
+        urls: &[String],
+        origin: Option<&str>,
+        is_only_member: bool,
+    ) -> Option<Notice> {
+        let has_name = self.name.is_some() || is_only_member;
+        let urls = urls.join(",");
+        let has_urls = self.initial_cluster.is_some() || self.initial_advertise_peer_urls.is_some();
+
+        match (origin, has_name, has_urls) {
             (_, true, true) | (None, _, true) => None,
-            (Some(whose), true, false) => Some(
+            (Some(origin), true, false) => Some(
                 NoticeKind::RestoreMemberInferred
-                    .with(format!("Using the peer URL from {whose}: {urls}.")),
+                    .with(format!("Using the peer URL from {origin}: {urls}.")),
             ),
-            (Some(whose), false, true) => Some(
+            (Some(origin), false, true) => Some(
                 NoticeKind::RestoreMemberInferred
-                    .with(format!("Using the member name from {whose}: {name}.")),
+                    .with(format!("Using the member name from {origin}: {name}.")),
             ),
-            (Some(whose), false, false) => {
-                Some(NoticeKind::RestoreMemberInferred.with(format!(
-                    "Using the member name and peer URL from {whose}: {name}, {urls}."
-                )))
-            }
+            (Some(origin), false, false) => Some(NoticeKind::RestoreMemberInferred.with(format!(
+                "Using the member name and peer URL from {origin}: {name}, {urls}."
+            ))),
             (None, _, false) => Some(NoticeKind::RestoreLocalPeerUrl.with(format!(
                 "The peer URL of {name} is {urls}, so members on other hosts cannot join. To let \
                  them join, pass --initial-advertise-peer-urls URL."
@@ -151,7 +178,7 @@ impl TargetFlags {
         }
     }
 
-    /// The token that was given, or a fresh one.
+    /// Returns the value of `--initial-cluster-token`, or a new random token.
     pub(super) fn token(&self) -> Result<String> {
         match &self.initial_cluster_token {
             Some(token) => Ok(token.clone()),
@@ -160,18 +187,19 @@ impl TargetFlags {
     }
 }
 
-fn no_target() -> CliError {
+fn no_target_error() -> CliError {
     CliError::usage("no target directory specified", "Pass --data-dir DIR or --all-members DIR.")
 }
 
-/// A cluster of one, as `--initial-cluster` has it.
-fn alone(member: &FormerMember) -> String {
+/// Formats the `--initial-cluster` value for a cluster that consists only of `member`.
+fn single_member_cluster(member: &FormerMember) -> String {
     let pairs: Vec<_> =
         member.peer_urls.iter().map(|url| format!("{}={url}", member.name)).collect();
     pairs.join(",")
 }
 
-fn all(root: &std::path::Path, cluster: &InitialCluster) -> Vec<Target> {
+/// Returns a target for each member of `cluster`, in a subdirectory of `root` named after it.
+fn targets_for_all_members(root: &std::path::Path, cluster: &InitialCluster) -> Vec<Target> {
     let names = cluster.names();
     names
         .map(|name| Target {

@@ -1,4 +1,4 @@
-//! `etcdr snapshot delete`: deletes snapshots by name, after it was confirmed by a flag.
+//! `etcdr snapshot delete`: deletes the named snapshots, if confirmed with `--yes`.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
-use crate::commands::prune::verdict;
+use crate::commands::prune::action_label;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::layers::Layers;
@@ -42,9 +42,9 @@ pub(in crate::commands) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
@@ -56,34 +56,41 @@ impl Args {
                 ids.push(id);
             }
         }
+
         if !self.yes {
             let list: Vec<_> = ids.iter().map(ToString::to_string).collect();
             let what =
                 format!("this command would delete {}, so it requires --yes", list.join(", "));
             return Err(CliError::usage(what, "Add --yes to confirm.").into());
         }
-        let (cluster, now) = (&global.cluster, context::now());
+
+        let cluster = &global.cluster;
+        let now = context::now();
         let report =
             prune::delete_and_forget(&global.settings, &repository, cluster, &ids, self.force, now)
                 .await
                 .map_err(Failure::after(Work::Delete))?;
+
         output::notices(&report.notices(), false);
-        let deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
-        if report.snapshots.iter().any(|row| deleted(row.outcome)) && !global.quiet {
+        let is_deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
+        if report.snapshots.iter().any(|snapshot| is_deleted(snapshot.outcome)) && !global.quiet {
             output::say(format!(
                 "cluster {cluster} has {} left; `etcdr prune` removes the data of deleted \
                  snapshots after the grace period",
                 counted(report.left, "snapshot")
             ));
         }
+
         let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
-        output::print(global.output, report, human)?;
+        output::print(global.output, report, render_text)?;
         Ok(code)
     }
 }
 
-fn human(report: &DeleteReport) -> String {
-    let rows = report.snapshots.iter();
-    let lines = rows.map(|row| format!("{} {}", row.id, verdict(row)));
+fn render_text(report: &DeleteReport) -> String {
+    let lines = report
+        .snapshots
+        .iter()
+        .map(|snapshot| format!("{} {}", snapshot.id, action_label(snapshot)));
     lines.collect::<Vec<_>>().join("\n")
 }

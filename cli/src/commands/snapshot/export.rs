@@ -52,11 +52,11 @@ pub(in crate::commands) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         match (&self.file, &self.files) {
-            (Some(path), _) => self.export(global, path, stop).await,
-            (None, Some(folder)) => {
+            (Some(path), _) => self.export_snapshot(global, path, stop).await,
+            (None, Some(directory)) => {
                 let lookup = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY);
                 let selected = lookup.select(&self.name).await?;
-                match Self::export_files(&selected.global, &selected.value, folder).await {
+                match Self::export_host_files(&selected.global, &selected.value, directory).await {
                     Ok(ExitCode::Done) => Ok(selected.code()),
                     Ok(code) => Ok(code),
                     Err(error) => Err(replicas::advised(&selected.global, &self.name, error).await),
@@ -70,32 +70,40 @@ impl Args {
         }
     }
 
-    async fn export_files(global: &Global, name: &SnapshotName, folder: &Path) -> Result<ExitCode> {
+    /// Extracts the host files of snapshot `name` into the new `directory`.
+    async fn export_host_files(
+        global: &Global,
+        name: &SnapshotName,
+        directory: &Path,
+    ) -> Result<ExitCode> {
         let repository = global.open().await?;
         let (id, code) = resolve::snapshot_in(global, &repository, name).await?;
         let manifest = repository.manifest(&global.cluster, &id).await?.manifest;
-        let archive = manifest.files.as_ref().ok_or_else(|| CliError {
+
+        let tarball = manifest.files.as_ref().ok_or_else(|| CliError {
             what: format!("snapshot {id} has no host files"),
             safe: "Nothing was written.".into(),
             next: "Set `files` in the configuration to include host files in future snapshots."
                 .into(),
             code: ExitCode::NotCovered,
         })?;
+
         let files = repository.host_files(&manifest, &global.identities()?).await?;
-        host_files::export(&files, folder).map_err(|error| CliError {
-            what: format!("cannot write {}: {error}", folder.display()),
+        host_files::export(&files, directory).map_err(|error| CliError {
+            what: format!("cannot write {}: {error}", directory.display()),
             safe: "No existing files were overwritten.".into(),
             next: "Set --files to a directory that does not exist yet. Its parent directory must \
                  exist."
                 .into(),
             code: ExitCode::Failed,
         })?;
+
         let report = ExportReport {
             id,
             revision: None,
-            file: folder.display().to_string(),
-            size: archive.size,
-            sha256: archive.sha256,
+            file: directory.display().to_string(),
+            size: tarball.size,
+            sha256: tarball.sha256,
             files: files.iter().map(|file| file.path.display().to_string()).collect(),
         };
         output::print(global.output, report, |ExportReport { files, file, .. }| {
@@ -108,7 +116,13 @@ impl Args {
         Ok(code)
     }
 
-    async fn export(&self, global: &Global, path: &Path, stop: StopFlag) -> Result<ExitCode> {
+    /// Writes the recovery point to `path`, or to stdout if `path` is `-`.
+    async fn export_snapshot(
+        &self,
+        global: &Global,
+        path: &Path,
+        stop: StopFlag,
+    ) -> Result<ExitCode> {
         let to_stdout = path == Path::new("-");
         let destination = if to_stdout {
             Destination::stream(output::stdout())
@@ -117,17 +131,19 @@ impl Args {
         };
 
         // A point in time is built at the destination, so that it need not be copied.
-        let file = || if to_stdout { scratch::temporary() } else { Ok(OutFile::create(path)?) };
+        let create_file =
+            || if to_stdout { scratch::temporary() } else { Ok(OutFile::create(path)?) };
         let lookup = Lookup::new(global, self.moment);
-        let resolved = lookup.build(&Reference::Name(self.name.clone()), &file).await?;
+        let resolved = lookup.build(&Reference::Name(self.name.clone()), &create_file).await?;
         let code = resolved.code();
 
         let progress = &lookup.resolver.progress;
         let (exported, revision) = match resolved.value {
             Source::Snapshot(open, StoredSnapshot { id, .. }) => {
-                let (repository, cluster) = (&open.repository, &global.cluster);
+                let repository = &open.repository;
+                let cluster = &global.cluster;
                 let identities = global.identities()?;
-                match export::snapshot(
+                let result = export::snapshot(
                     repository,
                     cluster,
                     id,
@@ -136,8 +152,8 @@ impl Args {
                     progress,
                     &stop,
                 )
-                .await
-                {
+                .await;
+                match result {
                     Ok(exported) => (exported, None),
                     Err(error) => {
                         return Err(
@@ -148,7 +164,7 @@ impl Args {
             }
             Source::PointInTime(_, built) => {
                 let revision = built.found.revision;
-                (keep(built, to_stdout).await?, Some(revision))
+                (finish_point_in_time(built, to_stdout).await?, Some(revision))
             }
             Source::External(file) => (export::external(*file, destination, &stop).await?, None),
             Source::File(_) | Source::DataDirectory(_) => {
@@ -161,14 +177,14 @@ impl Args {
             let Exported { id, size, sha256 } = exported;
             let file = path.display().to_string();
             let report = ExportReport { id, revision, file, size, sha256, files: Vec::new() };
-            output::print(global.output, report, human)?;
+            output::print(global.output, report, render_text)?;
         }
         Ok(code)
     }
 }
 
-/// Completes the file of a point in time, and keeps it or copies it to stdout.
-async fn keep(built: BuiltMoment, to_stdout: bool) -> Result<Exported> {
+/// Finalizes the database built for a point in time, and keeps the file or copies it to stdout.
+async fn finish_point_in_time(built: BuiltMoment, to_stdout: bool) -> Result<Exported> {
     let BuiltMoment { found, mut written, .. } = built;
     let sha256 = written.seal().await?;
     let exported = Exported { id: found.base, size: written.size, sha256 };
@@ -182,8 +198,9 @@ async fn keep(built: BuiltMoment, to_stdout: bool) -> Result<Exported> {
     Ok(exported)
 }
 
-fn human(report: &ExportReport) -> String {
+fn render_text(report: &ExportReport) -> String {
     let ExportReport { file, size, sha256, revision, .. } = report;
-    let at = revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
-    format!("wrote {file}: {size} bytes{at}, sha256 {sha256}")
+    let revision_text =
+        revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
+    format!("wrote {file}: {size} bytes{revision_text}, sha256 {sha256}")
 }

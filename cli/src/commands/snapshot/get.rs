@@ -1,4 +1,4 @@
-//! `etcdr snapshot get`: the value that a key had.
+//! `etcdr snapshot get`: reads etcd keys or Kubernetes objects from a backup.
 
 use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
@@ -55,19 +55,22 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selector = self.objects.selector()?;
         let (keys, code) = objects::open_keys(global, &self.from, self.moment).await?;
+
         let is_table = global.output == OutputFormat::Table && !self.decode;
         let values = if is_table { Values::Single } else { Values::All };
-        let found = get::read(keys.source, selector, values).await?;
-        name_cache::note_kinds(global, found.custom_kinds());
-        let Some((key, version)) = found.keys.first_key_value() else {
-            return Err(objects::missing(&self.from, &found).into());
+        let search = get::read(keys.source, selector, values).await?;
+        name_cache::note_kinds(global, search.custom_kinds());
+
+        let Some((key, version)) = search.keys.first_key_value() else {
+            return Err(objects::not_found_error(&self.from, &search).into());
         };
-        let code = objects::say_unread(&found.unread, code);
+        let code = objects::warn_about_unreadable(&search.unread, code);
+
         if self.decode {
             let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
             let path = self.encryption_config.as_deref();
-            let encryption = objects::encryption_config_or_of_host(path, host.as_ref())?;
-            let has_skipped = decode::print(&found, &encryption, global.output)?;
+            let encryption = objects::read_encryption_config_or_default(path, host.as_ref())?;
+            let has_skipped = decode::print(&search, &encryption, global.output)?;
             return Ok(if has_skipped && code == ExitCode::Done {
                 ExitCode::Warnings
             } else {
@@ -75,18 +78,26 @@ impl Args {
             });
         }
 
-        if values == Values::Single && found.selector.is_single() && found.keys.len() == 1 {
-            write(&key_text(key), version, global.quiet)?;
+        if values == Values::Single && search.selector.is_single() && search.keys.len() == 1 {
+            write_raw_value(&key_text(key), version, global.quiet)?;
         } else {
-            let keys = found.keys.into_iter().map(|(key, version)| version.stored(&key)).collect();
-            output::print(global.output, StoredKeysReport { subject: self.from, keys }, human)?;
+            let keys = search.keys.into_iter().map(|(key, version)| version.stored(&key)).collect();
+            output::print(
+                global.output,
+                StoredKeysReport { subject: self.from, keys },
+                render_text,
+            )?;
         }
         Ok(code)
     }
 }
 
-/// Writes the value as it is.
-fn write(key: &str, Version { at, value, lease, .. }: &Version, quiet: bool) -> Result<()> {
+/// Writes a value to stdout unchanged. Fails if the value is binary and stdout is a terminal.
+fn write_raw_value(
+    key: &str,
+    Version { at, value, lease, .. }: &Version,
+    quiet: bool,
+) -> Result<()> {
     let is_text = || {
         std::str::from_utf8(value)
             .is_ok_and(|text| !text.contains(|c: char| c.is_control() && !"\n\t".contains(c)))
@@ -103,23 +114,25 @@ fn write(key: &str, Version { at, value, lease, .. }: &Version, quiet: bool) -> 
         )
         .into());
     }
+
     if !quiet {
         let size = output::bytes(value.len() as u64);
-        let lease = if *lease != 0 {
+        let lease_note = if *lease != 0 {
             "; its lease is not restored if you write the value back"
         } else {
             ""
         };
         output::notice(
-            &NoticeKind::GetKey.with(format!("{key} at revision {}: {size}{lease}", at.main)),
+            &NoticeKind::GetKey.with(format!("{key} at revision {}: {size}{lease_note}", at.main)),
         );
     }
+
     let mut out = output::stdout();
     out.write_all(value)?;
     Ok(out.flush()?)
 }
 
-fn human(report: &StoredKeysReport) -> String {
+fn render_text(report: &StoredKeysReport) -> String {
     let rows = report
         .keys
         .iter()

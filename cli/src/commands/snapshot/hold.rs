@@ -49,44 +49,47 @@ pub(in crate::commands) struct Args {
     release: bool,
 }
 
-/// Longest reason, in characters: it is a line in a table.
-const MAX_REASON: usize = 1_000;
+/// The maximum length of a hold's reason, which must fit in a table row.
+const MAX_REASON_CHARS: usize = 1_000;
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let repository =
             if self.release { global.open_distinct().await? } else { global.open().await? };
         let cluster = &global.cluster;
+
         let lookup = Lookup::in_one_repository(global, self.moment);
-        let (id, found) = match lookup.find(&Reference::Name(self.name.clone())).await?.value {
-            Source::Snapshot(_, snapshot) => (snapshot.id, None),
-            Source::PointInTime(_, found) => (found.base, Some(found)),
-            _ => {
-                return Err(Failure::message("a hold requires a snapshot in a repository"));
-            }
-        };
+        let (id, point_in_time) =
+            match lookup.find(&Reference::Name(self.name.clone())).await?.value {
+                Source::Snapshot(_, snapshot) => (snapshot.id, None),
+                Source::PointInTime(_, point) => (point.base, Some(point)),
+                _ => {
+                    return Err(Failure::message("a hold requires a snapshot in a repository"));
+                }
+            };
 
         let now = context::now();
         let target = Target {
             repository: &repository,
             cluster,
             snapshot: id,
-            point_in_time: found.as_ref(),
+            point_in_time: point_in_time.as_ref(),
         };
         let (hold, code) = if self.release {
-            self.release(global, target, now).await?
+            self.release_hold(global, target, now).await?
         } else {
-            let wanted = self.wanted(target, now)?;
-            let hold = archive::hold(&repository, cluster, wanted).await?;
+            let requested = self.into_hold(target, now)?;
+            let hold = archive::hold(&repository, cluster, requested).await?;
             (Some(hold), ExitCode::Done)
         };
+
         let report = HoldReport { cluster: cluster.clone(), id, held: hold.is_some(), hold };
-        output::print(global.output, report, human)?;
+        output::print(global.output, report, render_text)?;
         Ok(code)
     }
 
-    /// Ends one hold. Gives what others hold still.
-    async fn release(
+    /// Releases the matching hold. Returns the hold that remains, if any, and the exit code.
+    async fn release_hold(
         &self,
         global: &Global,
         target: Target<'_>,
@@ -100,30 +103,34 @@ impl Args {
                 Release::Unchanged { holds, matching } => (holds, matching),
             };
 
-        let why = if holds.is_empty() {
+        let explanation = if holds.is_empty() {
             format!("{} was not held", self.name)
         } else if matching.is_empty() {
             format!(
                 "no matching hold; you can release one of these holds instead: {}",
-                names(holds.iter())
+                describe_holds(holds.iter())
             )
         } else {
             format!(
                 "several holds match; use --by to select one of them: {}",
-                names(matching.iter())
+                describe_holds(matching.iter())
             )
         };
-        output::notice(&NoticeKind::CommandNoChange.with(format!("nothing was changed: {why}")));
+        output::notice(
+            &NoticeKind::CommandNoChange.with(format!("nothing was changed: {explanation}")),
+        );
         Ok((target.stored_hold(&holds, now).await?, ExitCode::Warnings))
     }
 
-    fn wanted(self, target: Target<'_>, now: DateTime<Utc>) -> Result<Hold> {
+    /// Validates the flags and builds the requested hold.
+    fn into_hold(self, target: Target<'_>, now: DateTime<Utc>) -> Result<Hold> {
         let reason = self.reason.unwrap_or_default();
-        if reason.trim().is_empty() || reason.chars().count() > MAX_REASON {
-            let what = format!("the reason must be 1 to {MAX_REASON} characters long");
+        if reason.trim().is_empty() || reason.chars().count() > MAX_REASON_CHARS {
+            let what = format!("the reason must be 1 to {MAX_REASON_CHARS} characters long");
             return Err(CliError::usage(what, "Pass --reason TEXT.").into());
         }
-        let end = self.expires.map(|span| {
+
+        let expires_at = self.expires.map(|span| {
             let span = Duration::from_std(span.0).ok();
             span.and_then(|span| now.checked_add_signed(span)).ok_or_else(|| {
                 CliError::usage(
@@ -132,30 +139,33 @@ impl Args {
                 )
             })
         });
-        Ok(target.new_hold(reason, self.by, end.transpose()?, now))
+        Ok(target.new_hold(reason, self.by, expires_at.transpose()?, now))
     }
 }
 
-/// Holds as a release names them.
-fn names<'a>(held: impl Iterator<Item = &'a Held>) -> String {
-    let name = |one: &Held| {
-        let by = one.by.as_ref().map(|by| format!(" --by {by}")).unwrap_or_default();
-        match one.last {
+/// Formats each hold as the arguments that would select it for `--release`.
+fn describe_holds<'a>(holds: impl Iterator<Item = &'a Held>) -> String {
+    let describe = |hold: &Held| {
+        let by = hold.by.as_ref().map(|by| format!(" --by {by}")).unwrap_or_default();
+        match hold.last {
             Some(last) => format!("@r{last}{by}"),
-            None => format!("{}{by}", one.snapshot),
+            None => format!("{}{by}", hold.snapshot),
         }
     };
-    held.map(name).collect::<Vec<_>>().join(", ")
+    holds.map(describe).collect::<Vec<_>>().join(", ")
 }
 
-fn human(report: &HoldReport) -> String {
+fn render_text(report: &HoldReport) -> String {
     let Some(hold) = &report.hold else { return format!("{} is not held", report.id) };
-    let what = match hold.stream.and_then(|stream| stream.moments) {
+    let subject = match hold.stream.and_then(|stream| stream.moments) {
         Some(moments) => format!("{}, with all changes up to @r{},", report.id, moments.last),
         None => report.id.to_string(),
     };
+
     match hold.expires_at {
-        Some(end) => format!("{what} is held until {}", end.format("%Y-%m-%d %H:%M:%S UTC")),
-        None => format!("{what} is held"),
+        Some(expires_at) => {
+            format!("{subject} is held until {}", expires_at.format("%Y-%m-%d %H:%M:%S UTC"))
+        }
+        None => format!("{subject} is held"),
     }
 }

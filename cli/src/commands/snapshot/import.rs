@@ -1,4 +1,4 @@
-//! `etcdr snapshot import`: stores a file as a snapshot.
+//! `etcdr snapshot import`: stores a snapshot file in the repository.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use etcdr_repository::{Repository, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
-use super::save::{StoringFlags, finish, remark};
+use super::save::{StoringFlags, add_key_notices, report_saved};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::layers::Layers;
@@ -32,34 +32,35 @@ pub(in crate::commands) struct Args {
 
     /// When the snapshot was taken. For example 2026-11-22T07:00:00Z, "2026-11-22 07:00" (UTC) or
     /// `unknown` [default: from the file's name or modification time]
-    #[arg(long, value_name = "TIME", value_parser = taken_at)]
+    #[arg(long, value_name = "TIME", value_parser = parse_taken_at)]
     taken_at: Option<TakenAtFlag>,
 
     #[command(flatten)]
     storing: StoringFlags,
 }
 
-/// What was said of when the file was taken.
+/// The value of `--taken-at`.
 #[derive(Debug, Clone, Copy)]
 enum TakenAtFlag {
     Time(DateTime<Utc>),
     Unknown,
 }
 
-fn taken_at(text: &str) -> Result<TakenAtFlag, String> {
+fn parse_taken_at(text: &str) -> Result<TakenAtFlag, String> {
     if text == "unknown" {
         return Ok(TakenAtFlag::Unknown);
     }
-    times::time(text).map(TakenAtFlag::Time).map_err(|why| format!("{why}, or `unknown`"))
+    times::time(text).map(TakenAtFlag::Time).map_err(|cause| format!("{cause}, or `unknown`"))
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.storing.layer(over);
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.storing.layer(overrides);
     }
 
-    /// What was typed, else the time of the file.
+    /// Returns the time of the snapshot, from `--taken-at` or else the file's name or modification
+    /// time.
     fn taken_at(&self) -> Result<TakenAt> {
         let now = context::now();
         match self.taken_at {
@@ -80,13 +81,13 @@ impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let repository = global.open().await?;
         let label = self.file.display().to_string();
-        store(global, &repository, &self.file, label, self.taken_at()?, &stop).await
+        import_file(global, &repository, &self.file, label, self.taken_at()?, &stop).await
     }
 }
 
-/// Stores a file as a snapshot, by the settings of the command. `label` is what the manifest names
-/// as its source.
-pub(in crate::commands) async fn store(
+/// Stores `file` as a snapshot using the command's settings, and prints the result. The snapshot
+/// manifest records `label` as the source.
+pub(in crate::commands) async fn import_file(
     global: &Global,
     repository: &Repository,
     file: &Path,
@@ -95,7 +96,7 @@ pub(in crate::commands) async fn store(
     stop: &StopFlag,
 ) -> Result<ExitCode> {
     let signing_key = global.settings.signing_key()?;
-    let signed = signing_key.is_some();
+    let is_signed = signing_key.is_some();
     let chosen = trust::recipients(&global.settings, repository, context::now()).await?;
     let request = ImportRequest {
         cluster: global.cluster.clone(),
@@ -106,12 +107,14 @@ pub(in crate::commands) async fn store(
         tool_version: context::VERSION.to_owned(),
         taken_at,
     };
+
     let identities = unpack::identities_for(file, || global.identities())?;
     let chunks = stop.guard(unpack::open_with(file, &identities)?);
     let progress = progress::for_stderr(global.quiet);
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
     let mut saved = saved.await.map_err(Failure::after(Work::Save))?;
+
     saved.add_notices(v2_keys_beside(file));
-    remark(global, Some(&mut saved), chosen).await;
-    finish(global, saved, signed)
+    add_key_notices(global, Some(&mut saved), chosen).await;
+    report_saved(global, saved, is_signed)
 }

@@ -1,4 +1,4 @@
-//! `etcdr snapshot list`: a table of the snapshots of a cluster.
+//! `etcdr snapshot list`: prints a table of a cluster's snapshots.
 
 use etcdr_operations::list::{self, Listed};
 use etcdr_operations::trust::memory::Memory;
@@ -31,22 +31,31 @@ pub(in crate::commands) struct Args {}
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         if let Some(files) = Files::open(global).await? {
-            return list_files(global, &files).await;
+            return list_external_snapshots(global, &files).await;
         }
+
         let mut repository = global.open().await?;
         if let Some(cache) = context::cache() {
             repository = repository.with_cache(&cache);
         }
-        let (memory, now) = (Memory::of(&global.settings), context::now());
-        let (cluster, keys) = (&global.cluster, global.settings.drill_public_keys()?);
-        let listed = list::snapshots(&repository, cluster, &memory, &keys, now).await?;
+        let memory = Memory::of(&global.settings);
+        let now = context::now();
+        let cluster = &global.cluster;
+        let drill_keys = global.settings.drill_public_keys()?;
+
+        let listed = list::snapshots(&repository, cluster, &memory, &drill_keys, now).await?;
         let notes = listed.notices();
         let Listed { mut list, missing, .. } = listed;
-        name_cache::note_snapshots(global, list.snapshots.iter().map(|one| one.id).collect());
-        let good = verify::found_good(&global.settings);
-        for one in &mut list.snapshots {
-            one.verified |= good.contains(&one.id);
+
+        name_cache::note_snapshots(
+            global,
+            list.snapshots.iter().map(|snapshot| snapshot.id).collect(),
+        );
+        let verified_ids = verify::found_good(&global.settings);
+        for snapshot in &mut list.snapshots {
+            snapshot.verified |= verified_ids.contains(&snapshot.id);
         }
+
         missing.iter().for_each(|snapshot| output::notice(&snapshot.notice()));
         for unusable in &list.unusable {
             output::notice(
@@ -55,20 +64,22 @@ impl Args {
             );
         }
         notes.iter().for_each(output::notice);
-        output::notices(&remarks_on(&list), global.quiet);
+        output::notices(&listing_notes(&list), global.quiet);
         if list.snapshots.is_empty() && !global.quiet {
-            let (cluster, location) = (&list.cluster, repository.location());
+            let cluster = &list.cluster;
+            let location = repository.location();
             output::say(format!("no snapshots found for cluster {cluster} in {location}"));
         }
-        let good = list.unusable.is_empty() && missing.is_empty();
-        let code = if good { ExitCode::Done } else { ExitCode::Warnings };
-        output::print(global.output, list, human)?;
+
+        let is_intact = list.unusable.is_empty() && missing.is_empty();
+        let code = if is_intact { ExitCode::Done } else { ExitCode::Warnings };
+        output::print(global.output, list, render_text)?;
         Ok(code)
     }
 }
 
-/// What a row cannot say.
-fn remarks_on(list: &SnapshotList) -> Vec<Notice> {
+/// Returns the notes that do not fit in the table: the meaning of `latest`, and corruption details.
+fn listing_notes(list: &SnapshotList) -> Vec<Notice> {
     let mut notes = Vec::new();
     let current = list.cluster_id.filter(|current| list.live_clusters.contains(current));
     if let Some(current) = current {
@@ -76,27 +87,28 @@ fn remarks_on(list: &SnapshotList) -> Vec<Notice> {
             "`latest` is ambiguous because several etcd clusters save snapshots under this name; \
              select one with latest@ID, such as latest@{current}"
         )));
-    } else if list.snapshots.iter().any(|one| one.other_cluster) {
+    } else if list.snapshots.iter().any(|snapshot| snapshot.other_cluster) {
         let current = list.cluster_id.map_or("?".to_owned(), |id| id.to_string());
         notes.push(NoticeKind::ListOtherCluster.with(format!(
             "`latest` refers to etcd cluster {current}; for snapshots marked \"cluster ID\", use \
              latest@ID"
         )));
     }
-    for one in list.snapshots.iter().filter(|one| one.damaged.is_some()).take(5) {
+
+    for snapshot in list.snapshots.iter().filter(|snapshot| snapshot.damaged.is_some()).take(5) {
         notes.push(NoticeKind::ListCorrupt.with(format!(
             "{}: {}",
-            one.id,
-            one.damaged.as_deref().unwrap_or_default()
+            snapshot.id,
+            snapshot.damaged.as_deref().unwrap_or_default()
         )));
     }
     notes
 }
 
-fn human(list: &SnapshotList) -> String {
-    let ids = ShortIds::of(list.snapshots.iter().map(|one| &one.id));
+fn render_text(list: &SnapshotList) -> String {
+    let ids = ShortIds::of(list.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = list.snapshots.iter().map(|snapshot| {
-        let taken = snapshot.taken_at.map(|at| at.format("%Y-%m-%d %H:%M:%S").to_string());
+        let taken = snapshot.taken_at.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
         [
             ids.shown(&snapshot.id),
             taken.unwrap_or_else(|| "unknown".to_owned()),
@@ -104,9 +116,10 @@ fn human(list: &SnapshotList) -> String {
             output::bytes(snapshot.plain_size),
             output::bytes(snapshot.stored_size),
             snapshot.server_version.clone().unwrap_or_else(|| "-".into()),
-            remarks(snapshot),
+            render_remarks(snapshot),
         ]
     });
+
     let columns = [
         ("ID", 0),
         ("TAKEN (UTC)", 1),
@@ -119,77 +132,82 @@ fn human(list: &SnapshotList) -> String {
     output::table(columns, &rows.collect::<Vec<_>>())
 }
 
-fn remarks(snapshot: &SnapshotSummary) -> String {
-    let of = snapshot.cluster_id.map_or("unknown cluster".to_owned(), |id| format!("cluster {id}"));
-    let all = [
+/// Returns the text of a snapshot's REMARKS column.
+fn render_remarks(snapshot: &SnapshotSummary) -> String {
+    let cluster_label =
+        snapshot.cluster_id.map_or("unknown cluster".to_owned(), |id| format!("cluster {id}"));
+    let candidates = [
         (snapshot.damaged.is_some(), "DAMAGED"),
         (snapshot.suspect, "SUSPECT"),
         (snapshot.went_back_from.is_some(), "REVISION ROLLED BACK"),
         (snapshot.dated_ahead, "WRONG CLOCK"),
         (snapshot.imported, "imported"),
-        (snapshot.other_cluster, of.as_str()),
+        (snapshot.other_cluster, cluster_label.as_str()),
         (snapshot.held.is_some(), "held"),
         (!snapshot.encrypted, "not encrypted"),
         (snapshot.proven_at.is_some(), "drilled"),
         (!snapshot.verified && snapshot.damaged.is_none(), "not audited"),
     ];
-    let marks: Vec<&str> = all.iter().filter(|(so, _)| *so).map(|(_, word)| *word).collect();
-    marks.join(", ")
+    let labels: Vec<&str> =
+        candidates.iter().filter(|(applies, _)| *applies).map(|(_, label)| *label).collect();
+    labels.join(", ")
 }
 
-// Files that other programs have written.
+// External snapshots: files written by other tools.
 
-async fn list_files(global: &Global, files: &Files<'_>) -> Result<ExitCode> {
-    let mut all = files.of(&global.cluster).await?;
-    clusters::mark_files(&global.settings, &mut all, context::now()).await?;
-    let unusable = all.complete().filter_map(|file| file.check().err());
+/// Prints the external snapshots of the cluster.
+async fn list_external_snapshots(global: &Global, files: &Files<'_>) -> Result<ExitCode> {
+    let mut listing = files.of(&global.cluster).await?;
+    clusters::mark_files(&global.settings, &mut listing, context::now()).await?;
+
+    let unusable = listing.complete().filter_map(|file| file.check().err());
     let mut notes: Vec<_> =
         unusable.map(|error| NoticeKind::ExternalUnusable.with(error.to_string())).collect();
-    notes.extend(all.skipped_notices(context::now()));
-    notes.extend(all.latest_time_conflict());
+    notes.extend(listing.skipped_notices(context::now()));
+    notes.extend(listing.latest_time_conflict());
     let code =
         if notes.iter().any(Notice::is_warning) { ExitCode::Warnings } else { ExitCode::Done };
-    let (repository, objects) = (files.repository.url(), files.repository.objects);
-    if all.files.is_empty() {
+
+    let repository = files.repository.url();
+    let objects = files.repository.objects;
+    if listing.files.is_empty() {
         notes.push(
             NoticeKind::ExternalNone
                 .with(format!("no snapshots found in {repository} (objects examined: {objects})")),
         );
-    } else if all.older > 0 {
+    } else if listing.older > 0 {
         notes.push(
             NoticeKind::ExternalNotListed
-                .with(format!("{} not listed", counted(all.older, "older file"))),
+                .with(format!("{} not listed", counted(listing.older, "older file"))),
         );
     }
     output::notices(&notes, global.quiet);
     notes.extend(files.repository.notices());
-    let (cluster, files) = (all.cluster, all.files.into_iter().map(|file| file.facts).collect());
-    output::print(
-        global.output,
-        FileList {
-            repository,
-            cluster,
-            files,
-            objects,
-            warnings: Vec::new(),
-            notes: Vec::new(),
-            notices: Vec::new(),
-        }
-        .with_notices(notes),
-        |list| {
-            let columns = [
-                ("ID", 0),
-                ("TAKEN (UTC)", 1),
-                ("TIME SOURCE", 2),
-                ("STORED", 3),
-                ("FORMAT", 4),
-                ("FILE", 0),
-                ("REMARKS", 0),
-            ];
-            output::table(columns, &list.files.iter().map(file_row).collect::<Vec<_>>())
-        },
-    )?;
+
+    let report = FileList {
+        repository,
+        cluster: listing.cluster,
+        files: listing.files.into_iter().map(|file| file.facts).collect(),
+        objects,
+        warnings: Vec::new(),
+        notes: Vec::new(),
+        notices: Vec::new(),
+    };
+    output::print(global.output, report.with_notices(notes), render_files)?;
     Ok(code)
+}
+
+fn render_files(list: &FileList) -> String {
+    let columns = [
+        ("ID", 0),
+        ("TAKEN (UTC)", 1),
+        ("TIME SOURCE", 2),
+        ("STORED", 3),
+        ("FORMAT", 4),
+        ("FILE", 0),
+        ("REMARKS", 0),
+    ];
+    output::table(columns, &list.files.iter().map(file_row).collect::<Vec<_>>())
 }
 
 fn file_row(file: &SnapshotFile) -> [String; 7] {
@@ -202,7 +220,8 @@ fn file_row(file: &SnapshotFile) -> [String; 7] {
     };
     [
         format!("{:08x}", file.id.nonce()),
-        file.taken_at.map_or("unknown".to_owned(), |at| at.format("%Y-%m-%d %H:%M:%S").to_string()),
+        file.taken_at
+            .map_or("unknown".to_owned(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string()),
         file.time_from.map_or("-", |source| source.name()).to_owned(),
         output::bytes(file.size),
         file.form.clone(),

@@ -1,4 +1,4 @@
-//! `etcdr snapshot save`: saves by itself, or asks a running agent to save.
+//! `etcdr snapshot save`: takes a snapshot directly, or through a running agent.
 
 mod access;
 mod plain_file;
@@ -60,14 +60,14 @@ pub(in crate::commands) struct Args {
 
     /// Maximum bytes per second to read from etcd, such as 50MiB [config: capture.rate_limit]
     /// [default: unlimited]
-    #[arg(long, value_name = "SIZE", help_heading = "Load on etcd", value_parser = rate)]
+    #[arg(long, value_name = "SIZE", help_heading = "Load on etcd", value_parser = parse_rate)]
     rate_limit: Option<Size>,
 
     /// Consistency check of the members before the snapshot [default: full if the last full check
     /// is over a day old and a new one would be quick (see the `agreement` settings), otherwise
     /// cached]
     #[arg(long, value_name = "HOW", help_heading = "Load on etcd", conflicts_with = "agent")]
-    agreement: Option<Compare>,
+    agreement: Option<AgreementArg>,
 
     /// Have a running agent take the snapshot. The address is unix:///path/to/agent.sock or
     /// https://HOST:PORT. The agent uses its own etcd, repository and key settings
@@ -98,76 +98,80 @@ pub(in crate::commands) struct StoringFlags {
 }
 
 impl StoringFlags {
-    /// What was typed, over the file.
-    pub(in crate::commands) fn layer(&self, over: &mut Layers) {
-        over.list("--recipient", "repository.recipients", &self.recipient);
-        over.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    /// Adds the storage flags to the configuration overrides.
+    pub(in crate::commands) fn layer(&self, overrides: &mut Layers) {
+        overrides.list("--recipient", "repository.recipients", &self.recipient);
+        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
         let level = self.compression_level;
-        over.set("--compression-level", "repository.compression_level", level);
+        overrides.set("--compression-level", "repository.compression_level", level);
     }
 }
 
 impl Args {
-    /// Whether this process reads etcd, and not an agent for it.
+    /// Returns `true` if this process takes the snapshot itself, rather than through an agent.
     pub(in crate::commands) const fn captures(&self) -> bool {
         self.agent.is_none()
     }
 
-    /// Refuses flags that do not count for a plain file.
-    pub(in crate::commands) fn refuse_ignored(&self, typed: &ArgMatches) -> Result<(), CliError> {
-        self.file.as_ref().map_or(Ok(()), |_| plain_file::refuse_ignored(typed))
+    /// Rejects flags that would have no effect when saving to a plain file.
+    pub(in crate::commands) fn refuse_ignored(&self, matches: &ArgMatches) -> Result<(), CliError> {
+        self.file.as_ref().map_or(Ok(()), |_| plain_file::refuse_ignored(matches))
     }
 
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.etcd.layer(over);
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.etcd.layer(overrides);
         if self.file.is_none() {
-            self.storing.layer(over);
+            self.storing.layer(overrides);
         }
-        over.set("--rate-limit", "capture.rate_limit", self.rate_limit);
+        overrides.set("--rate-limit", "capture.rate_limit", self.rate_limit);
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         if let Some(address) = &self.agent {
-            return by_agent(address, &self.agent_files, global).await;
+            return save_with_agent(address, &self.agent_files, global).await;
         }
+
         let global = &self.access.apply(global).await?;
         if let Some(file) = self.file {
             return plain_file::save(global, file).await;
         }
+
         let repository = Arc::new(global.open().await?);
-        let signed = global.settings.config.repository.signing_key.is_some();
+        let is_signed = global.settings.config.repository.signing_key.is_some();
         let config = &global.settings.config.capture;
-        let asked = self.agreement.map(AgreementKind::from);
+        let agreement = self.agreement.map(AgreementKind::from);
         let mut tries = Tries::of(config);
-        let saved = loop {
-            let error = match save_once(&repository, global, asked).await? {
+
+        let mut saved = loop {
+            let error = match save_once(&repository, global, agreement).await? {
                 Ok(saved) => break saved,
                 Err(error) if !capture::may_retry(&error) => {
                     return Err(Failure::after(Work::Save)(error));
                 }
                 Err(error) => error,
             };
+
             let random = u32::from_le_bytes(context::random()?);
-            let Some(pause) = tries.again(random) else {
+            let Some(delay) = tries.again(random) else {
                 return Err(Failure::after(Work::Save)(error));
             };
-            let after = Span(pause);
-            output::say(format!("cannot take a snapshot: {error}; retrying in {after}"));
-            tokio::time::sleep(pause).await;
+            let delay_text = Span(delay);
+            output::say(format!("cannot take a snapshot: {error}; retrying in {delay_text}"));
+            tokio::time::sleep(delay).await;
         };
-        let mut saved = saved;
-        if !signed && let Some(first) = saved.first_mut() {
-            let unsigned = capture::unsigned_warning(&repository, &first.manifest).await;
-            first.add_notices(unsigned);
+
+        if !is_signed && let Some(first) = saved.first_mut() {
+            let warning = capture::unsigned_warning(&repository, &first.manifest).await;
+            first.add_notices(warning);
         }
-        finish_all(global, saved, signed)
+        report_all_saved(global, saved, is_signed)
     }
 }
 
 /// How members are compared.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
-enum Compare {
+enum AgreementArg {
     /// Compare HashKV over all keys; blocks writes meanwhile
     Full,
     /// Compare the hashes from etcd's compactions
@@ -176,75 +180,82 @@ enum Compare {
     None,
 }
 
-impl From<Compare> for AgreementKind {
-    fn from(asked: Compare) -> Self {
-        match asked {
-            Compare::Full => Self::Full,
-            Compare::Cached => Self::Cached,
-            Compare::None => Self::None,
+impl From<AgreementArg> for AgreementKind {
+    fn from(agreement: AgreementArg) -> Self {
+        match agreement {
+            AgreementArg::Full => Self::Full,
+            AgreementArg::Cached => Self::Cached,
+            AgreementArg::None => Self::None,
         }
     }
 }
 
-/// One try. The outer error is none of the capture's.
+/// Makes one attempt to take a snapshot. The inner error is a failure of the snapshot itself; the
+/// outer error comes from the steps around it, such as choosing the recipients.
 pub(in crate::commands) async fn save_once(
     repository: &Arc<Repository>,
     global: &Global,
-    asked: Option<AgreementKind>,
+    agreement: Option<AgreementKind>,
 ) -> Result<Result<Vec<Saved>, Error>> {
     let nonce = u32::from_le_bytes(context::random()?);
     let chosen = trust::recipients(&global.settings, repository, context::now()).await;
     let chosen = chosen.map_err(Failure::after(Work::Save))?;
-    let request = request(global, asked, nonce, chosen.recipients.clone())
+    let request = build_request(global, agreement, nonce, chosen.recipients.clone())
         .map_err(Failure::after(Work::Save))?;
+
     let progress = progress::for_stderr(global.quiet);
-    // On a worker, beside the connection that feeds it, and not on the main thread, which would
-    // have to be woken for every message. Dropping the set stops it.
-    let (mut work, repository) = (JoinSet::new(), Arc::clone(repository));
-    work.spawn(async move {
+    // Run on a worker thread, like the etcd connection. The main thread would have to be woken for
+    // every message. Dropping the set cancels the task.
+    let mut tasks = JoinSet::new();
+    let repository = Arc::clone(repository);
+    tasks.spawn(async move {
         capture::save(&repository, request, &context::now, &progress, &Always).await
     });
-    let saved = work
+
+    let saved = tasks
         .join_next()
         .await
         .context("the snapshot task exited unexpectedly")?
         .map_err(Failure::other)?;
+
     Ok(match saved {
         Ok(mut saved) => {
-            let manifests = saved.iter().map(|one| &one.manifest);
+            let manifests = saved.iter().map(|snapshot| &snapshot.manifest);
             Memory::of(&global.settings).saved(manifests, context::now());
-            remark(global, saved.first_mut(), chosen).await;
+            add_key_notices(global, saved.first_mut(), chosen).await;
             Ok(saved)
         }
         Err(error) => Err(error),
     })
 }
 
-/// Says of a snapshot what is to be said of its recipients, and of keys with which it could not be
-/// restored.
-pub(super) async fn remark(global: &Global, saved: Option<&mut Saved>, chosen: Chosen) {
+/// Adds notices to a saved snapshot about its recipients, and about misconfigured keys that would
+/// prevent a restore.
+pub(super) async fn add_key_notices(global: &Global, saved: Option<&mut Saved>, chosen: Chosen) {
     let Some(saved) = saved else { return };
     let faults = key_pairs::faults(&global.settings, chosen.recipients.as_ref()).await;
     saved.add_notices(faults.iter().map(key_pairs::KeyFault::notice));
     saved.add_notices(chosen.notices());
 }
 
-fn request(
+fn build_request(
     global: &Global,
-    asked: Option<AgreementKind>,
+    agreement: Option<AgreementKind>,
     nonce: u32,
     recipients: Option<Recipients>,
 ) -> Result<SaveRequest, Error> {
     let settings = &global.settings;
     let mut request =
         SaveRequest::new(settings, recipients, nonce, context::VERSION, context::now())?;
-    request.agreement.asked = asked;
+    request.agreement.asked = agreement;
     Ok(request)
 }
 
-/// More than one is the exception: the members hold different data and there is no majority. The
-/// report is that of the first, and its warnings name the others.
-fn finish_all(global: &Global, saved: Vec<Saved>, signed: bool) -> Result<ExitCode> {
+/// Prints the result of a save, which usually consists of one snapshot.
+///
+/// There are several only if the members hold different data and there is no majority. In that case
+/// the report describes the first snapshot, and its warnings name the others.
+fn report_all_saved(global: &Global, saved: Vec<Saved>, is_signed: bool) -> Result<ExitCode> {
     let mut saved = saved.into_iter();
     let mut first = saved.next().context("no snapshot was saved, but no error was reported")?;
     first.add_notices(saved.map(|other| {
@@ -255,31 +266,33 @@ fn finish_all(global: &Global, saved: Vec<Saved>, signed: bool) -> Result<ExitCo
             other.manifest.source.member_id.map_or("?".to_owned(), |id| id.to_string())
         ))
     }));
-    finish(global, first, signed)
+    report_saved(global, first, is_signed)
 }
 
-fn rate(text: &str) -> Result<Size, String> {
+/// Parses the value of `--rate-limit`, in bytes per second.
+fn parse_rate(text: &str) -> Result<Size, String> {
     match text.parse().map_err(|error: UnitError| error.to_string())? {
         Size(0) => Err("the rate must be greater than zero".to_owned()),
         size => Ok(size),
     }
 }
 
-/// Asks a running agent for a snapshot.
-async fn by_agent(address: &str, files: &AgentFiles, global: &Global) -> Result<ExitCode> {
+/// Requests a snapshot from the agent at `address`, and prints the result.
+async fn save_with_agent(address: &str, files: &AgentFiles, global: &Global) -> Result<ExitCode> {
     let client = files.connect(Some(address), global).await?;
     let progress = progress::for_stderr(global.quiet);
     let saved = client.save(progress.as_ref()).await?;
-    let signed = saved.snapshots.iter().any(|(_, signed)| *signed);
+
+    let is_signed = saved.snapshots.iter().any(|(_, is_signed)| *is_signed);
     let mut warnings = saved.notices();
-    let all = saved.snapshots.into_iter().map(|(manifest, _)| {
+    let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
         Saved::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
     });
-    finish_all(global, all.collect(), signed)
+    report_all_saved(global, snapshots.collect(), is_signed)
 }
 
-/// Prints the id on stdout, and remarks on stderr.
-pub(super) fn finish(global: &Global, saved: Saved, signed: bool) -> Result<ExitCode> {
+/// Prints the snapshot ID on stdout, and a summary and notices on stderr. Returns the exit code.
+pub(super) fn report_saved(global: &Global, saved: Saved, is_signed: bool) -> Result<ExitCode> {
     let manifest = &saved.manifest;
     if !global.quiet {
         output::say(format!(
@@ -290,12 +303,14 @@ pub(super) fn finish(global: &Global, saved: Saved, signed: bool) -> Result<Exit
             output::bytes(manifest.image.stored_size),
         ));
     }
+
     let notices = saved.all_notices();
     output::notices(&notices, global.quiet);
     let code =
         if notices.iter().any(Notice::is_warning) { ExitCode::Warnings } else { ExitCode::Done };
-    // Only the secret key is known here: whether the signature is good, the public key shows.
-    let signature = if signed { SignatureState::NotChecked } else { SignatureState::Unsigned };
+
+    // Only the secret key is available here, and verifying the signature needs the public key.
+    let signature = if is_signed { SignatureState::NotChecked } else { SignatureState::Unsigned };
     let manifest = saved.manifest;
     let report = SnapshotReport {
         manifest,

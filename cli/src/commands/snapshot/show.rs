@@ -1,4 +1,4 @@
-//! `etcdr snapshot show`: everything that is recorded of one snapshot.
+//! `etcdr snapshot show`: prints everything that is recorded about a snapshot.
 
 use std::fmt::Write as _;
 
@@ -31,6 +31,7 @@ impl Args {
         let (id, _) = resolve::snapshot_in(global, &repository, &selected.value).await?;
         let LoadedManifest { manifest, signature, .. } =
             repository.manifest(&global.cluster, &id).await?;
+
         let warnings = manifest.notices();
         let hold = repository.hold_of(&global.cluster, &id, context::now()).await?;
         let held = hold.as_ref().and_then(HoldState::holding);
@@ -43,67 +44,72 @@ impl Args {
             held,
         }
         .with_notices(warnings);
-        output::print(global.output, report, human)?;
+        output::print(global.output, report, render_text)?;
         Ok(ExitCode::Done)
     }
 }
 
-fn human(report: &SnapshotReport) -> String {
+fn render_text(report: &SnapshotReport) -> String {
     let manifest = &report.manifest;
     let mut text = String::new();
-    let mut row = |name: &str, value: String| {
+    let mut add_row = |name: &str, value: String| {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{}", prose::hanging(&format!("{name:<18}{value}"), 18));
     };
-    row("ID", manifest.id.to_string());
-    row("cluster", manifest.cluster.to_string());
-    row("etcd cluster ID", or_dash(manifest.cluster_id));
-    row("taken", taken(manifest));
+
+    add_row("ID", manifest.id.to_string());
+    add_row("cluster", manifest.cluster.to_string());
+    add_row("etcd cluster ID", or_dash(manifest.cluster_id));
+    add_row("taken", describe_taken_at(manifest));
     if manifest.kind == ImageKind::Imported {
-        row("imported", seconds(manifest.finished_at));
+        add_row("imported", format_time(manifest.finished_at));
     }
-    row("source", manifest.source.endpoint.clone());
-    row("etcd version", manifest.source.server_version.clone().unwrap_or_else(|| "-".into()));
-    row("revision", manifest.revision.to_string());
-    row("compact revision", or_dash(manifest.compact_revision));
-    row("size", output::bytes(manifest.image.plain_size));
-    row(
+    add_row("source", manifest.source.endpoint.clone());
+    add_row("etcd version", manifest.source.server_version.clone().unwrap_or_else(|| "-".into()));
+    add_row("revision", manifest.revision.to_string());
+    add_row("compact revision", or_dash(manifest.compact_revision));
+
+    add_row("size", output::bytes(manifest.image.plain_size));
+    add_row(
         "stored",
         format!("{} at {}", output::bytes(manifest.image.stored_size), manifest.image.key),
     );
-    row("sha256", manifest.image.plain_sha256.to_string());
-    row("encrypted to", encryption(manifest));
-    row("signature", signature(report.signature).into());
-    row("HashKV", hash_kv(manifest));
+    add_row("sha256", manifest.image.plain_sha256.to_string());
+
+    add_row("encrypted to", describe_encryption(manifest));
+    add_row("signature", describe_signature(report.signature).into());
+    add_row("HashKV", describe_hash_kv(manifest));
     if let Some(agreement) = &manifest.agreement {
-        row("consistency check", compared(agreement, manifest.started_at));
+        add_row("consistency check", describe_agreement(agreement, manifest.started_at));
     }
     if let Some(held) = &report.held {
-        row("hold", held.clone());
+        add_row("hold", held.clone());
     }
+
     for member in &manifest.members {
         let role = if member.learner { " (learner)" } else { "" };
-        row(
+        add_row(
             "member",
             format!("{} {}{role} {}", member.id, member.name, member.peer_urls.join(",")),
         );
     }
     for alarm in &manifest.alarms {
-        row("alarm", format!("{} on member {}", alarm.kind, alarm.member_id));
+        add_row("alarm", format!("{} on member {}", alarm.kind, alarm.member_id));
     }
-    for unasked in &manifest.unasked {
-        let member = unasked.member_id.map(|id| format!(" of member {id}")).unwrap_or_default();
-        row("unknown", format!("{}{member}: {}", unasked.question, unasked.reason));
+    for unanswered in &manifest.unasked {
+        let member = unanswered.member_id.map(|id| format!(" of member {id}")).unwrap_or_default();
+        add_row("unknown", format!("{}{member}: {}", unanswered.question, unanswered.reason));
     }
     for reason in &manifest.suspect {
-        row("SUSPECT", reason.clone());
+        add_row("SUSPECT", reason.clone());
     }
     text
 }
 
-/// How the members were compared, and how old the last full comparison was.
-fn compared(agreement: &Agreement, at: DateTime<Utc>) -> String {
-    let how = match (agreement.how, &agreement.compared) {
+/// Describes the consistency check of the members, and the age of the last full check at
+/// `started_at`.
+fn describe_agreement(agreement: &Agreement, started_at: DateTime<Utc>) -> String {
+    let method = match (agreement.how, &agreement.compared) {
         (AgreementKind::Full, _) => "full".to_owned(),
         (AgreementKind::Cached, Some(hash)) => format!(
             "cached hashes of the compaction at revision {} ({} matched, {} differed, {} not \
@@ -115,33 +121,34 @@ fn compared(agreement: &Agreement, at: DateTime<Utc>) -> String {
         ),
         _ => "skipped".to_owned(),
     };
-    let why = agreement.reason.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-    let last = match (agreement.how, &agreement.last_full) {
+
+    let reason = agreement.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let last_full_check = match (agreement.how, &agreement.last_full) {
         (AgreementKind::Full, _) => String::new(),
         (_, None) => "; no earlier full check".to_owned(),
-        (_, Some(last)) => {
-            let age = (at - last.at).to_std().unwrap_or_default();
+        (_, Some(check)) => {
+            let age = (started_at - check.at).to_std().unwrap_or_default();
             format!(
                 "; the last full check was {} earlier, for snapshot {}",
                 span(age.as_secs()),
-                last.snapshot
+                check.snapshot
             )
         }
     };
-    format!("{how}{why}{last}")
+    format!("{method}{reason}{last_full_check}")
 }
 
-fn taken(manifest: &Manifest) -> String {
+fn describe_taken_at(manifest: &Manifest) -> String {
     match (manifest.kind, manifest.taken_at) {
         (ImageKind::Full, _) => {
-            format!("{} to {}", seconds(manifest.started_at), seconds(manifest.finished_at))
+            format!("{} to {}", format_time(manifest.started_at), format_time(manifest.finished_at))
         }
-        (ImageKind::Imported, Some(time)) => seconds(time),
+        (ImageKind::Imported, Some(time)) => format_time(time),
         (ImageKind::Imported, None) => "unknown".to_owned(),
     }
 }
 
-fn seconds(time: DateTime<Utc>) -> String {
+fn format_time(time: DateTime<Utc>) -> String {
     time.format("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
@@ -149,14 +156,14 @@ fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-fn encryption(manifest: &Manifest) -> String {
+fn describe_encryption(manifest: &Manifest) -> String {
     match &manifest.image.codec.encryption {
         Some(Encryption::Age { recipients }) => recipients.join(", "),
         None => "none (not encrypted)".to_owned(),
     }
 }
 
-const fn signature(state: SignatureState) -> &'static str {
+const fn describe_signature(state: SignatureState) -> &'static str {
     match state {
         SignatureState::Unsigned => "none",
         SignatureState::NotChecked => "present, not verified (pass --public-key)",
@@ -164,18 +171,14 @@ const fn signature(state: SignatureState) -> &'static str {
     }
 }
 
-fn hash_kv(manifest: &Manifest) -> String {
-    manifest.hash_kv.as_ref().map_or_else(
-        || "-".to_owned(),
-        |hash| {
-            format!(
-                "{} at revision {} (members: {} matched, {} differed, {} not compared)",
-                hash.hash,
-                hash.revision,
-                hash.agreed.len(),
-                hash.dissented.len(),
-                hash.unknown.len()
-            )
-        },
+fn describe_hash_kv(manifest: &Manifest) -> String {
+    let Some(hash) = &manifest.hash_kv else { return "-".to_owned() };
+    format!(
+        "{} at revision {} (members: {} matched, {} differed, {} not compared)",
+        hash.hash,
+        hash.revision,
+        hash.agreed.len(),
+        hash.dissented.len(),
+        hash.unknown.len()
     )
 }

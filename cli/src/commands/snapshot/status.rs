@@ -1,4 +1,4 @@
-//! `etcdr snapshot status`: what `etcdctl snapshot status` and `etcdutl snapshot status` print.
+//! `etcdr snapshot status`: prints the same summary as `etcdctl` and `etcdutl snapshot status`.
 
 use std::path::PathBuf;
 
@@ -52,56 +52,67 @@ enum WriteOut {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let report = inspect::Args::of(self.target).report(global).await?;
-        let Some(status) = report.status.clone() else { return Err(damaged(&report).into()) };
-        let numbers = Numbers::of(&status, &report.cluster);
-        let storage_version = report.cluster.storage_version;
-        let (subject, digest) = (report.subject, report.digest);
-        let report = SnapshotStatusReport { subject, status, storage_version, digest };
-        output::print(global.output, report, |_| numbers.text(self.write_out))?;
+        let report = inspect::Args::with_defaults(self.target).build_report(global).await?;
+        let Some(status) = report.status.clone() else {
+            return Err(corruption_error(&report).into());
+        };
+
+        let summary = StatusSummary::new(&status, &report.cluster);
+        let report = SnapshotStatusReport {
+            subject: report.subject,
+            status,
+            storage_version: report.cluster.storage_version,
+            digest: report.digest,
+        };
+        output::print(global.output, report, |_| summary.render(self.write_out))?;
         Ok(ExitCode::Done)
     }
 }
 
-/// What etcd's tools print, with their names.
+/// The values that etcd's tools print, under the same field names.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Numbers {
+struct StatusSummary {
     hash: u32,
     revision: i64,
     total_key: u64,
     total_size: u64,
-    /// The storage version; the tools of etcd 3.6 and later print it, also where there is none.
+    /// The storage version, or `None` before etcd 3.6. Later tools print it even if it is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
 }
 
-impl Numbers {
-    fn of(status: &StatusFacts, cluster: &ClusterFacts) -> Self {
-        let version = |text: &String| text.parse::<EtcdVersion>().ok();
-        let newest = cluster.version.iter().chain(&cluster.storage_version).filter_map(version);
-        let new = newest.max().is_some_and(|version| (version.major, version.minor) >= (3, 6));
+impl StatusSummary {
+    fn new(status: &StatusFacts, cluster: &ClusterFacts) -> Self {
+        let parse_version = |text: &String| text.parse::<EtcdVersion>().ok();
+        let versions =
+            cluster.version.iter().chain(&cluster.storage_version).filter_map(parse_version);
+        let is_3_6_or_later =
+            versions.max().is_some_and(|version| (version.major, version.minor) >= (3, 6));
+
         Self {
             hash: status.hash,
             revision: status.revision,
-            total_key: status.total_keys.filter(|_| new).unwrap_or(status.total_rows),
+            total_key: status.total_keys.filter(|_| is_3_6_or_later).unwrap_or(status.total_rows),
             total_size: status.total_size,
-            version: new.then(|| cluster.storage_version.clone().unwrap_or_default()),
+            version: is_3_6_or_later.then(|| cluster.storage_version.clone().unwrap_or_default()),
         }
     }
 
-    fn text(&self, form: WriteOut) -> String {
+    /// Renders the summary in one of the `--write-out` formats of etcd's tools.
+    fn render(&self, format: WriteOut) -> String {
         let Self { hash, revision, total_key, total_size, version } = self;
-        let size = humane(*total_size);
+        let size = format_size(*total_size);
         let cells = [format!("{hash:x}"), revision.to_string(), total_key.to_string(), size];
         let cells: Vec<_> = cells.into_iter().chain(version.clone()).collect();
-        match form {
+
+        match format {
             WriteOut::Simple => cells.join(", "),
             WriteOut::Table => {
                 let titles = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-                boxed(&titles, &cells)
+                render_framed_table(&titles, &cells)
             }
-            // Numbers and text always serialise.
+            // Serializing numbers and strings cannot fail.
             WriteOut::Json => serde_json::to_string(self).unwrap_or_default(),
             WriteOut::Fields => {
                 let version = version.iter().map(|version| format!("\"Version\" : {version}"));
@@ -117,16 +128,17 @@ impl Numbers {
     }
 }
 
-/// A size as etcd's tools round it: powers of 1000, and a decimal below ten.
-fn humane(bytes: u64) -> String {
-    let (mut unit, mut rest) = ("B", bytes as f64);
-    for larger in ["kB", "MB", "GB", "TB", "PB", "EB"] {
-        if rest < 1000.0 {
+/// Formats a size as etcd's tools do: in powers of 1000, with one decimal for values below ten.
+fn format_size(bytes: u64) -> String {
+    let (mut unit, mut scaled) = ("B", bytes as f64);
+    for next_unit in ["kB", "MB", "GB", "TB", "PB", "EB"] {
+        if scaled < 1000.0 {
             break;
         }
-        (unit, rest) = (larger, rest / 1000.0);
+        (unit, scaled) = (next_unit, scaled / 1000.0);
     }
-    let rounded = (rest * 10.0 + 0.5).floor() / 10.0;
+
+    let rounded = (scaled * 10.0 + 0.5).floor() / 10.0;
     match bytes {
         0..10 => format!("{bytes} B"),
         _ if rounded < 10.0 => format!("{rounded:.1} {unit}"),
@@ -134,30 +146,33 @@ fn humane(bytes: u64) -> String {
     }
 }
 
-/// One row below its titles, in a frame.
-fn boxed(titles: &[&str], cells: &[String]) -> String {
+/// Renders a one-row table with an ASCII frame.
+fn render_framed_table(titles: &[&str], cells: &[String]) -> String {
     let columns = titles.iter().zip(cells);
-    let wide = |(title, cell): (&&str, &String)| title.len().max(cell.chars().count());
-    let widths: Vec<_> = columns.clone().map(wide).collect();
-    let line: String = widths.iter().map(|width| "-".repeat(width + 2) + "+").collect();
-    let title = |(at, title): (usize, &&str)| {
-        format!(" {title:^0$} |", widths.get(at).copied().unwrap_or(0))
+    let column_width = |(title, cell): (&&str, &String)| title.len().max(cell.chars().count());
+    let widths: Vec<_> = columns.clone().map(column_width).collect();
+    let border: String = widths.iter().map(|width| "-".repeat(width + 2) + "+").collect();
+
+    let format_title = |(index, title): (usize, &&str)| {
+        format!(" {title:^0$} |", widths.get(index).copied().unwrap_or(0))
     };
-    let cell = |(at, cell): (usize, &String)| {
-        format!(" {cell:>0$} |", widths.get(at).copied().unwrap_or(0))
+    let format_cell = |(index, cell): (usize, &String)| {
+        format!(" {cell:>0$} |", widths.get(index).copied().unwrap_or(0))
     };
-    let head: String = titles.iter().take(cells.len()).enumerate().map(title).collect();
-    let row: String = cells.iter().enumerate().map(cell).collect();
-    format!("+{line}\n|{head}\n+{line}\n|{row}\n+{line}")
+    let header: String = titles.iter().take(cells.len()).enumerate().map(format_title).collect();
+    let row: String = cells.iter().enumerate().map(format_cell).collect();
+    format!("+{border}\n|{header}\n+{border}\n|{row}\n+{border}")
 }
 
-fn damaged(report: &InspectReport) -> CliError {
-    let mut damage = report.findings.iter().filter(|one| one.severity == Severity::Damage);
-    let first = damage.next().map(|one| format!(": {}: {}", one.place, one.message));
+/// Returns the error for a corrupt snapshot, which names the first finding and counts the rest.
+fn corruption_error(report: &InspectReport) -> CliError {
+    let mut damage = report.findings.iter().filter(|finding| finding.severity == Severity::Damage);
+    let first = damage.next().map(|finding| format!(": {}: {}", finding.place, finding.message));
     let more = match damage.count() {
         0 => String::new(),
         count => format!(" (and {count} more)"),
     };
+
     CliError {
         what: format!("{} is damaged{}{more}", report.subject, first.unwrap_or_default()),
         safe: "Nothing was changed.".into(),
@@ -175,7 +190,7 @@ fn damaged(report: &InspectReport) -> CliError {
 mod tests {
     use super::*;
 
-    /// Seen at `etcdctl snapshot status` and `etcdutl snapshot status`.
+    /// The expected values come from `etcdctl snapshot status` and `etcdutl snapshot status`.
     #[test]
     fn sizes_are_rounded_as_etcds_tools_do() {
         let cases = [
@@ -190,7 +205,7 @@ mod tests {
             (8_589_934_592, "8.6 GB"),
         ];
         for (bytes, text) in cases {
-            assert_eq!(humane(bytes), text, "{bytes}");
+            assert_eq!(format_size(bytes), text, "{bytes}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `etcdr status --all-clusters`: a line for each cluster, from the stores alone.
+//! `etcdr status --all-clusters`: prints one row per cluster, reading only the repositories.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::failure::Result;
 use crate::options::{Global, duration};
 use crate::{context, output, prose};
 
-/// Most problems that are spelled out below the table.
-const MAX_EXPLAINED: usize = 20;
+/// The maximum number of problems that are explained below the table.
+const MAX_EXPLAINED_PROBLEMS: usize = 20;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "All clusters")]
@@ -27,7 +27,7 @@ pub(super) struct ClustersFlags {
 
     /// Show only clusters with this problem; repeatable
     #[arg(long, value_name = "PROBLEM", requires = "all_clusters", value_delimiter = ',')]
-    #[arg(value_parser = kinds())]
+    #[arg(value_parser = problem_kind_parser())]
     only: Vec<ProblemKind>,
 
     /// Report a cluster as stale if its latest snapshot is older than this [config:
@@ -41,13 +41,13 @@ pub(super) struct ClustersFlags {
     refresh: bool,
 }
 
-fn kinds() -> impl TypedValueParser<Value = ProblemKind> {
+fn problem_kind_parser() -> impl TypedValueParser<Value = ProblemKind> {
     let names = PossibleValuesParser::new(ProblemKind::ALL.map(ProblemKind::name));
     names.try_map(|name| serde_json::from_value(name.into()))
 }
 
 impl ClustersFlags {
-    /// Asks the stores. Gives the exit code, too.
+    /// Reads the repositories, and returns the report and the exit code.
     pub(super) async fn report(&self, global: &Global) -> Result<(ClustersReport, ExitCode)> {
         let mut repositories = if global.has_typed_repository() {
             vec![(*global.settings).clone()]
@@ -57,35 +57,46 @@ impl ClustersFlags {
         if repositories.is_empty() {
             global.location()?;
         }
-        let (mut config, began) = (global.settings.config.clone(), context::now());
+
+        let mut config = global.settings.config.clone();
+        let started_at = context::now();
         if let Some(age) = self.max_age.map(Span) {
-            (config.watch.target_age, config.watch.files_target_age) = (age, age);
-            repositories.iter_mut().for_each(|one| one.config.watch.files_target_age = age);
-        }
-        let mut surveys = clusters::survey(&repositories, !self.refresh, began).await;
-        if let Some(primary) = surveys.first_mut().filter(|_| !global.has_typed_repository()) {
-            clusters::add_secondaries(primary, &global.settings, began).await;
-        }
-        let mut report = clusters::report(&surveys, &config, context::now());
-        let wanted = |one: &ClusterStatus| self.only.iter().any(|kind| one.has(*kind));
-        report.clusters.retain(|one| self.only.is_empty() || wanted(one));
-        for one in &mut report.repositories {
-            if let Some(at) = one.listed_at.filter(|at| *at < began) {
-                let anew = if one.error.is_none() { "; use --refresh to update it" } else { "" };
-                one.add_notice(
-                    NoticeKind::ClustersCached.with(format!(
-                        "showing a cached listing from {}{anew}",
-                        relative(at, began)
-                    )),
-                );
+            config.watch.target_age = age;
+            config.watch.files_target_age = age;
+            for settings in &mut repositories {
+                settings.config.watch.files_target_age = age;
             }
         }
+
+        let mut surveys = clusters::survey(&repositories, !self.refresh, started_at).await;
+        if let Some(primary) = surveys.first_mut().filter(|_| !global.has_typed_repository()) {
+            clusters::add_secondaries(primary, &global.settings, started_at).await;
+        }
+
+        let mut report = clusters::report(&surveys, &config, context::now());
+        let has_selected_problem =
+            |cluster: &ClusterStatus| self.only.iter().any(|kind| cluster.has(*kind));
+        report.clusters.retain(|cluster| self.only.is_empty() || has_selected_problem(cluster));
+
+        for repository in &mut report.repositories {
+            if let Some(listed_at) =
+                repository.listed_at.filter(|listed_at| *listed_at < started_at)
+            {
+                let refresh_hint =
+                    if repository.error.is_none() { "; use --refresh to update it" } else { "" };
+                repository.add_notice(NoticeKind::ClustersCached.with(format!(
+                    "showing a cached listing from {}{refresh_hint}",
+                    relative(listed_at, started_at)
+                )));
+            }
+        }
+
         let code = exit_code::of_clusters(&report);
         Ok((report, code))
     }
 }
 
-pub(super) fn human(report: &ClustersReport) -> String {
+pub(super) fn render_text(report: &ClustersReport) -> String {
     let columns = [
         ("REPOSITORY", if report.repositories.len() > 1 { 0 } else { 5 }),
         ("CLUSTER", 0),
@@ -96,51 +107,60 @@ pub(super) fn human(report: &ClustersReport) -> String {
         ("SIZE", 3),
         ("REMARKS", 0),
     ];
-    let rows: Vec<_> = report.clusters.iter().map(|one| row(one, report.at)).collect();
+    let rows: Vec<_> =
+        report.clusters.iter().map(|cluster| cluster_row(cluster, report.at)).collect();
+
     let mut lines = Vec::new();
-    for one in &report.clusters {
-        // The columns explain these two, unless a notice is the cause.
-        let plain = [ProblemKind::Stale, ProblemKind::Unproven];
-        let others = one.problems.iter().filter(|found| !plain.contains(&found.kind));
-        let mut texts: Vec<_> = others.map(|found| &found.text).collect();
-        for notice in &one.notices {
+    for cluster in &report.clusters {
+        // The table already shows these two problems. Any notice that caused them is added below.
+        let shown_in_columns = [ProblemKind::Stale, ProblemKind::Unproven];
+        let others =
+            cluster.problems.iter().filter(|issue| !shown_in_columns.contains(&issue.kind));
+        let mut texts: Vec<_> = others.map(|issue| &issue.text).collect();
+        for notice in &cluster.notices {
             if !texts.contains(&&notice.text) {
                 texts.push(&notice.text);
             }
         }
-        lines
-            .extend(texts.iter().map(|text| format!("{}/{}: {text}", one.repository, one.cluster)));
+        lines.extend(
+            texts.iter().map(|text| format!("{}/{}: {text}", cluster.repository, cluster.cluster)),
+        );
     }
-    if lines.len() > MAX_EXPLAINED {
-        let more = lines.split_off(MAX_EXPLAINED).len();
+
+    if lines.len() > MAX_EXPLAINED_PROBLEMS {
+        let more = lines.split_off(MAX_EXPLAINED_PROBLEMS).len();
         lines.push(format!("… and {more} more; use --output json to see all"));
     }
-    for one in &report.repositories {
-        let remarks = one.error.iter().chain(&one.notes);
-        lines.extend(remarks.map(|text| format!("{}: {text}", one.name)));
+
+    for repository in &report.repositories {
+        let remarks = repository.error.iter().chain(&repository.notes);
+        lines.extend(remarks.map(|text| format!("{}: {text}", repository.name)));
     }
     lines.push(clusters_summary(report));
+
     let table = (!rows.is_empty()).then(|| output::table(columns, &rows) + "\n");
     let lines = lines.iter().map(|line| prose::hanging(line, 2));
     table.into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }
 
-fn row(one: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
-    let when = |at: Option<DateTime<Utc>>| at.map_or("never".to_owned(), |at| relative(at, now));
-    let mut kinds: Vec<_> = one.problems.iter().map(|found| found.kind).collect();
+fn cluster_row(cluster: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
+    let format_time =
+        |time: Option<DateTime<Utc>>| time.map_or("never".to_owned(), |time| relative(time, now));
+    let mut kinds: Vec<_> = cluster.problems.iter().map(|issue| issue.kind).collect();
     kinds.dedup();
     let mut remarks: Vec<_> = kinds.into_iter().map(|kind| problem(kind).to_uppercase()).collect();
-    let is_idle = one.notices.iter().any(|notice| notice.is(NoticeKind::ExternalIdle));
+    let is_idle = cluster.notices.iter().any(|notice| notice.is(NoticeKind::ExternalIdle));
     remarks.extend(is_idle.then(|| "UNCHANGED".to_owned()));
-    remarks.extend(one.unsigned.then(|| "unsigned".to_owned()));
+    remarks.extend(cluster.unsigned.then(|| "unsigned".to_owned()));
+
     [
-        one.repository.clone(),
-        one.cluster.to_string(),
-        one.age_seconds.map_or("-".to_owned(), span),
-        one.loss_seconds.map_or("everything".to_owned(), span),
-        when(one.proven_at),
-        when(one.audited_at),
-        output::bytes(one.bytes),
+        cluster.repository.clone(),
+        cluster.cluster.to_string(),
+        cluster.age_seconds.map_or("-".to_owned(), span),
+        cluster.loss_seconds.map_or("everything".to_owned(), span),
+        format_time(cluster.proven_at),
+        format_time(cluster.audited_at),
+        output::bytes(cluster.bytes),
         remarks.join(", "),
     ]
 }

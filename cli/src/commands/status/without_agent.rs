@@ -1,5 +1,5 @@
-//! What can be said where no agent answers, as at night when the cluster is dead: what a restore
-//! would bring back, and the key that it needs.
+//! The fallback output of `etcdr status` when the agent is unreachable, as during an outage: the
+//! latest recovery point, and the decryption key that a restore needs.
 
 use etcdr_agent::admin;
 use etcdr_agent::pages::format::{moment, span};
@@ -16,11 +16,14 @@ use crate::options::{Global, OutputFormat};
 use crate::resolve::{Lookup, MomentFlags};
 use crate::{context, output};
 
-/// What is known about etcd.
+/// The result of checking the configured etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EtcdState {
+    /// etcd responded, and has not lost quorum.
     Serving,
+    /// etcd cannot be queried, or has lost quorum.
     Unavailable,
+    /// etcd was not queried, because no connection is configured.
     Unchecked,
 }
 
@@ -29,39 +32,47 @@ pub(super) async fn print_notes(global: &Global, failure: &Failure) {
     if global.output != OutputFormat::Table {
         return;
     }
-    let agent = match failure.downcast_ref() {
+    let agent_problem = match failure.downcast_ref() {
         Some(admin::Error::NotRunning { .. }) => "no agent is running",
         _ => "cannot reach the agent",
     };
     let (etcd, etcd_notices) = check_etcd(&global.settings).await;
 
     if global.names_repository() {
-        match backup_notes(global, agent, etcd).await {
+        match backup_notes(global, agent_problem, etcd).await {
             Ok(notes) => notes.iter().for_each(output::notice),
             Err(error) => output::notice(
                 &NoticeKind::StatusRepositoryUnreachable
-                    .with(format!("{agent}; cannot read the repository: {error:#}")),
+                    .with(format!("{agent_problem}; cannot read the repository: {error:#}")),
             ),
         }
     }
     etcd_notices.iter().for_each(output::notice);
 }
 
-/// Describes the latest backup, and what a restore needs if one may be necessary.
-async fn backup_notes(global: &Global, agent: &str, etcd: EtcdState) -> Result<Vec<Notice>> {
+/// Returns notes on the latest recovery point and, if a restore may be necessary, what it requires.
+async fn backup_notes(
+    global: &Global,
+    agent_problem: &str,
+    etcd: EtcdState,
+) -> Result<Vec<Notice>> {
     let selected = Lookup::new(global, MomentFlags::default()).select(&SnapshotName::now()).await?;
     let global = &selected.global;
-    let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
+    let repository = global.open().await?;
+    let cluster = &global.cluster;
+    let now = context::now();
     let (periods, snapshots) = timeline::read(&global.settings, &repository, now).await?;
     let Some(until) = periods.last().map(|last| last.to) else {
-        let text = format!("{agent}; cluster {cluster} has no recovery points");
+        let text = format!("{agent_problem}; cluster {cluster} has no recovery points");
         return Ok(vec![NoticeKind::StatusNoRecoveryPoint.with(text)]);
     };
 
-    let (place, at) = (repository.location(), moment(until));
+    let location = repository.location();
+    let time = moment(until);
     let age = span((now - until).num_seconds().max(0).unsigned_abs());
     let mut text = message![format!(
-        "{agent}; the latest recovery point of cluster {cluster} is {age} old ({at}), in {place}"
+        "{agent_problem}; the latest recovery point of cluster {cluster} is {age} old ({time}), in \
+         {location}"
     )];
     if etcd == EtcdState::Unavailable {
         let restore = Subcommand::Restore.args(["now"]);
@@ -69,34 +80,39 @@ async fn backup_notes(global: &Global, agent: &str, etcd: EtcdState) -> Result<V
     }
     let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(text)];
 
-    let needs_key = etcd != EtcdState::Serving && !has_key(global);
+    let needs_key = etcd != EtcdState::Serving && !has_decryption_key(global);
     if let Some(newest) = snapshots.first().filter(|_| needs_key) {
         let image = repository.manifest(cluster, &newest.id).await?.manifest.image;
         if let Some(Encryption::Age { recipients }) = image.codec.encryption {
-            notes.extend(key(&recipients).map(|text| NoticeKind::StatusIdentityNeeded.with(text)));
+            notes.extend(
+                decryption_key_hint(&recipients)
+                    .map(|text| NoticeKind::StatusIdentityNeeded.with(text)),
+            );
         }
     }
     Ok(notes)
 }
 
-/// A configured key file that cannot be read does not count.
-fn has_key(global: &Global) -> bool {
+/// Returns `true` if a decryption key is configured and readable.
+fn has_decryption_key(global: &Global) -> bool {
     global.identities().is_ok_and(|identities| !identities.is_empty())
 }
 
-/// Queries the configured etcd, and points to `recover` unless it is healthy.
+/// Queries the configured etcd. Unless it is serving, the notices recommend `etcdr recover`.
 async fn check_etcd(settings: &Settings) -> (EtcdState, Vec<Notice>) {
-    let point_to_recover = |state, lead: String| {
-        let text = message![lead, Subcommand::Recover, " on an etcd host"];
+    let point_to_recover = |state, prefix: String| {
+        let text = message![prefix, Subcommand::Recover, " on an etcd host"];
         (state, vec![NoticeKind::StatusEtcdUnavailable.with(text)])
     };
-    // The default has no certificates, so a failure would not show that etcd is down.
+
+    // The default settings have no certificates, so a failed query would not mean that etcd is
+    // down.
     if settings.config.etcd == EtcdConfig::default() {
-        let lead = "etcd was not checked. If it is down, run ";
-        return point_to_recover(EtcdState::Unchecked, lead.to_owned());
+        let prefix = "etcd was not checked. If it is down, run ";
+        return point_to_recover(EtcdState::Unchecked, prefix.to_owned());
     }
 
-    let problem = match probe(settings).await {
+    let problem = match probe_etcd(settings).await {
         Err(error) => format!("cannot query etcd: {error}"),
         Ok(Probe { members, alarms }) => match quorum_of(&members) {
             Some(quorum) if !quorum.held => format!("etcd has {quorum}"),
@@ -106,13 +122,13 @@ async fn check_etcd(settings: &Settings) -> (EtcdState, Vec<Notice>) {
     point_to_recover(EtcdState::Unavailable, format!("{problem}. Run "))
 }
 
-async fn probe(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {
+async fn probe_etcd(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {
     Ok(Members::through(settings.own_member()?).probe(&[]).await?)
 }
 
-/// Whose identity a restore needs. Recipients are public, and stand at the head of the identity's
-/// file, too.
-pub(super) fn key(recipients: &[String]) -> Option<String> {
+/// Returns a hint that names the recipients whose decryption key a restore needs, or `None` if
+/// there are none. Recipients are public, and also appear at the top of the identity file.
+pub(super) fn decryption_key_hint(recipients: &[String]) -> Option<String> {
     let names = recipients.join(" or ");
     let text =
         || format!("a restore needs the decryption key for {names}; pass it with --identity FILE");

@@ -1,4 +1,4 @@
-//! `etcdr stream fold`: makes a snapshot of a moment.
+//! `etcdr stream fold`: saves a point in time as a standalone snapshot.
 
 use etcdr_operations::archive::MomentName;
 use etcdr_operations::resolve::{Reference, Source};
@@ -6,7 +6,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::ExitCode;
 
-use crate::commands::snapshot::{StoringFlags, store};
+use crate::commands::snapshot::{StoringFlags, import_file};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::layers::Layers;
@@ -32,9 +32,9 @@ pub(in crate::commands) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.storing.layer(over);
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.storing.layer(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -45,6 +45,7 @@ impl Args {
                 CliError::usage(what, "Pass a point in time: @TIME, @rREVISION or now.").into()
             );
         }
+
         let repository = global.open().await?;
         let lookup = Lookup::in_one_repository(global, MomentFlags::default());
         let resolved = lookup.build(&Reference::Name(name.clone()), &scratch::temporary).await?;
@@ -60,9 +61,10 @@ impl Args {
         };
 
         built.written.seal().await?;
-        let (label, taken_at) = (built.found.label(), built.found.taken_at());
+        let label = built.found.label();
+        let taken_at = built.found.taken_at();
         let path = built.written.path();
-        let stored = store(global, &repository, &path, label, taken_at, &stop).await?;
-        Ok(if stored == ExitCode::Done { code } else { stored })
+        let import_code = import_file(global, &repository, &path, label, taken_at, &stop).await?;
+        Ok(if import_code == ExitCode::Done { code } else { import_code })
     }
 }

@@ -1,4 +1,4 @@
-//! `etcdr stream history`: what has happened to a key.
+//! `etcdr stream history`: lists the archived changes to etcd keys or Kubernetes objects.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::{context, output, times};
 
 const COLUMNS: [Column<'_>; 5] =
     [("REVISION", 0), ("RECEIVED (UTC)", 0), ("CHANGE", 0), ("KEY", 0), ("BY", 1)];
-/// The column `BY` is dropped rather than cutting keys to less than this.
-const READABLE_KEY_CHARS: usize = 32;
+/// The minimum width of the `KEY` column. The `BY` column is dropped before keys are cut shorter.
+const MIN_READABLE_KEY_CHARS: usize = 32;
 
 /// Show when objects or keys were changed or deleted
 ///
@@ -60,40 +60,47 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let mut question = self.question()?;
-        let (repository, identities) = (global.open().await?, global.identities()?);
+        let mut query = self.build_query()?;
+        let repository = global.open().await?;
+        let identities = global.identities()?;
         let finder = finder(global, &repository, &identities);
+
         let hides_noise = global.output == OutputFormat::Table
             && !self.all_kinds
-            && spans_kinds(&question.selector);
+            && matches_all_kinds(&query.selector);
         let mut report = if hides_noise {
-            key_history_without_noise(&finder, question.clone()).await?
+            key_history_without_noise(&finder, query.clone()).await?
         } else {
-            key_history(&finder, question.clone()).await?
+            key_history(&finder, query.clone()).await?
         };
 
-        // Only a snapshot knows the names of custom kinds, and the keys that never change.
-        let selector = &question.selector;
-        let is_key = |one: &KeyChange| selector.keys.iter().any(|key| key == one.key.as_bytes());
-        let asks = report.changes.is_empty() && !selector.prefix
-            || selector.needs_definitions() && !report.changes.iter().any(is_key);
-        let saved = if asks { in_newest_snapshot(&finder, selector).await? } else { None };
-        if let Some(saved) = saved.as_ref().filter(|saved| saved.selector != *selector) {
-            question.selector = saved.selector.clone();
-            report = key_history(&finder, question.clone()).await?;
+        // Only a snapshot has the definitions of custom kinds, and the keys that never change.
+        let selector = &query.selector;
+        let is_selected_key =
+            |change: &KeyChange| selector.keys.iter().any(|key| key == change.key.as_bytes());
+        let needs_snapshot = report.changes.is_empty() && !selector.prefix
+            || selector.needs_definitions() && !report.changes.iter().any(is_selected_key);
+        let snapshot_search =
+            if needs_snapshot { search_latest_snapshot(&finder, selector).await? } else { None };
+        if let Some(search) = snapshot_search.as_ref().filter(|search| search.selector != *selector)
+        {
+            query.selector = search.selector.clone();
+            report = key_history(&finder, query.clone()).await?;
         }
+
         let note = if report.changes.is_empty() {
-            let reason = why_none(&finder, question, saved).await?;
+            let reason = explain_empty_history(&finder, query, snapshot_search).await?;
             reason.map(|text| NoticeKind::HistoryEmpty.with(text))
         } else {
-            before_deletion(&report, &question.selector)
+            deletion_hint(&report, &query.selector)
         };
+
         let damaged = report.damaged.clone();
         let is_object = |change: &KeyChange| ObjectKey::parse(change.key.as_bytes()).is_some();
         let may_have_noise = report.changes.is_empty() || report.changes.iter().any(is_object);
         let hint = "\nleases and events are hidden: add --all-kinds to show them";
         let hint = if hides_noise && may_have_noise { hint } else { "" };
-        output::print(global.output, report, |report| human(report) + hint)?;
+        output::print(global.output, report, |report| render_text(report) + hint)?;
         for damage in &damaged {
             output::notice(&NoticeKind::HistoryCorruptSegment.with(damage.clone()));
         }
@@ -103,14 +110,21 @@ impl Args {
         Ok(if damaged.is_empty() { ExitCode::Done } else { ExitCode::Damaged })
     }
 
-    fn question(&self) -> Result<HistoryQuestion, CliError> {
+    /// Converts the flags into the selector and time range to search.
+    fn build_query(&self) -> Result<HistoryQuestion, CliError> {
         let mut selector = self.objects.selector()?;
         selector.prefix |= selector.keys == [b"/"];
-        let end = |text| self.from.map_or_else(|| times::time(text), |from| times::end(text, from));
-        let to = self.to.as_deref().map(end).transpose();
-        let to = to.map_err(|why| {
-            CliError::usage(format!("invalid value for --to: {why}"), "Pass a valid time to --to.")
+
+        let parse_end =
+            |text| self.from.map_or_else(|| times::time(text), |from| times::end(text, from));
+        let to = self.to.as_deref().map(parse_end).transpose();
+        let to = to.map_err(|cause| {
+            CliError::usage(
+                format!("invalid value for --to: {cause}"),
+                "Pass a valid time to --to.",
+            )
         })?;
+
         let within = TimeDelta::from_std(self.within).unwrap_or(TimeDelta::MAX);
         let since =
             self.from.or_else(|| to.unwrap_or_else(context::now).checked_sub_signed(within));
@@ -125,13 +139,14 @@ impl Args {
     }
 }
 
-/// Returns whether a selector includes every kind, without naming any.
-fn spans_kinds(selector: &Selector) -> bool {
+/// Returns `true` if a selector matches objects of every kind, rather than naming specific kinds.
+fn matches_all_kinds(selector: &Selector) -> bool {
     selector.is_whole_namespace() || PREFIXES.iter().any(|prefix| selector.fits(prefix.as_bytes()))
 }
 
-/// `None` where it cannot be read: the changes are an answer without it.
-async fn in_newest_snapshot(
+/// Looks up `selector` in the latest snapshot. Returns `None` if the snapshot cannot be read,
+/// because the history is still useful without it.
+async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
 ) -> Result<Option<Found>, get::Error> {
@@ -142,68 +157,79 @@ async fn in_newest_snapshot(
     };
     match read.await {
         Err(error @ get::Error::Ambiguous(_)) => Err(error),
-        read => Ok(read.ok()),
+        result => Ok(result.ok()),
     }
 }
 
-/// The cluster or the key may be a slip of the pen.
-async fn why_none(
+/// Returns a hint on why no changes were found. The cluster name or the key may be misspelled.
+async fn explain_empty_history(
     finder: &Finder<'_>,
-    mut question: HistoryQuestion,
-    saved: Option<Found>,
+    mut query: HistoryQuestion,
+    snapshot_search: Option<Found>,
 ) -> Result<Option<String>> {
     finder.repository.require_cluster(finder.cluster).await?;
-    if !question.selector.prefix && !question.selector.keys.is_empty() {
-        question.selector.prefix = true;
-        if !key_history(finder, question).await?.changes.is_empty() {
+
+    if !query.selector.prefix && !query.selector.keys.is_empty() {
+        query.selector.prefix = true;
+        if !key_history(finder, query).await?.changes.is_empty() {
             return Ok(Some(
                 "keys with this prefix have changed: add --prefix to show them".to_owned(),
             ));
         }
     }
-    let saved = saved.filter(|saved| saved.unread.is_empty());
-    Ok(saved.map(|saved| match saved.keys.values().map(|one| one.at.main).max() {
+
+    let Some(search) = snapshot_search.filter(|search| search.unread.is_empty()) else {
+        return Ok(None);
+    };
+    let last_revision = search.keys.values().map(|version| version.at.main).max();
+    Ok(Some(match last_revision {
         Some(revision) => format!("the last change in the latest snapshot is at @r{revision}"),
-        None => format!("no match in the latest snapshot either{}", objects::nearest(&saved)),
+        None => format!(
+            "no match in the latest snapshot either{}",
+            objects::similar_names_suffix(&search)
+        ),
     }))
 }
 
-/// How to read what was there before it was deleted.
-fn before_deletion(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
-    let several = !selector.is_single();
-    if !several && !report.changes.last()?.deleted {
+/// Returns a hint with the commands that show and restore the data from before the last deletion.
+fn deletion_hint(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
+    let matches_several = !selector.is_single();
+    if !matches_several && !report.changes.last()?.deleted {
         return None;
     }
 
     let Deletion { cluster_id, before, keys } = last_deletion(report)?;
-    // The same revision can be there in two clusters.
-    let other = Some(cluster_id).filter(|id| report.newest != Some(*id));
-    let other = other.map(|id| format!("@{id}")).unwrap_or_default();
-    let command = |subcommand: Subcommand, words: &[String]| {
-        let command = subcommand.command().value(format!("@r{before}{other}"));
-        words.iter().fold(command, SuggestedCommand::value)
+    // Revisions repeat across etcd clusters, so name the cluster unless it is the latest one.
+    let other_cluster = Some(cluster_id).filter(|id| report.newest != Some(*id));
+    let cluster_suffix = other_cluster.map(|id| format!("@{id}")).unwrap_or_default();
+    let command = |subcommand: Subcommand, args: &[String]| {
+        let command = subcommand.command().value(format!("@r{before}{cluster_suffix}"));
+        args.iter().fold(command, SuggestedCommand::value)
     };
 
-    let mut words = selector.words();
-    words.extend(selector.prefix.then(|| "--prefix".to_owned()));
-    let mass = last_mass_deletion(report).filter(|it| it.before == before && spans_kinds(selector));
-    let deleted = mass.map_or_else(|| words.clone(), |mass| mass.undelete_arguments());
-    let what = match (several, keys) {
+    let mut selector_args = selector.words();
+    selector_args.extend(selector.prefix.then(|| "--prefix".to_owned()));
+    let mass_deletion = last_mass_deletion(report)
+        .filter(|deletion| deletion.before == before && matches_all_kinds(selector));
+    let undelete_args = mass_deletion
+        .map_or_else(|| selector_args.clone(), |mass_deletion| mass_deletion.undelete_arguments());
+
+    let description = match (matches_several, keys) {
         (false, _) => "the deletion".to_owned(),
         (true, 1) => "the last deletion".to_owned(),
         (true, count) => format!("the deletion of {count} keys"),
     };
     Some(NoticeKind::HistoryBeforeDeletion.with(message![
-        command(Subcommand::SnapshotGet, &words),
+        command(Subcommand::SnapshotGet, &selector_args),
         " shows the data before ",
-        what,
+        description,
         ", and ",
-        command(Subcommand::Undelete, &deleted),
+        command(Subcommand::Undelete, &undelete_args),
         " previews restoring it"
     ]))
 }
 
-fn human(report: &KeyHistoryReport) -> String {
+fn render_text(report: &KeyHistoryReport) -> String {
     let missing = report.missing.iter();
     let missing = missing.map(|(first, last)| format!("not archived: @r{first} to @r{last}\n"));
     let restored = report.restored.iter();
@@ -216,10 +242,11 @@ fn human(report: &KeyHistoryReport) -> String {
              archived yet"
         )
     });
-    missing.chain(restored).chain([changes(report)]).chain(until).collect()
+
+    missing.chain(restored).chain([render_changes(report)]).chain(until).collect()
 }
 
-fn changes(report: &KeyHistoryReport) -> String {
+fn render_changes(report: &KeyHistoryReport) -> String {
     let since = report.since.format("%Y-%m-%d %H:%M:%S UTC");
     if report.changes.is_empty() {
         let to = report.to.map(|to| to.format(" and %Y-%m-%d %H:%M:%S UTC").to_string());
@@ -229,49 +256,55 @@ fn changes(report: &KeyHistoryReport) -> String {
     }
 
     let width = table::width();
-    let mut rows = rows(report, "%Y-%m-%d %H:%M:%S%.3f");
-    if let Some(width) =
-        width.filter(|width| (0..5).map(|it| column_width(&rows, it)).sum::<usize>() > *width)
+    let mut rows = build_rows(report, "%Y-%m-%d %H:%M:%S%.3f");
+    if let Some(width) = width
+        && (0..5).map(|column| column_width(&rows, column)).sum::<usize>() > width
     {
-        rows = narrow_rows(report, width);
+        rows = build_narrow_rows(report, width);
     }
+
     let table = output::table(COLUMNS, &rows);
     if report.cut { format!("older changes are not shown\n{table}") } else { table }
 }
 
-fn rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> {
+fn build_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> {
     let row = |change: &KeyChange| {
-        let what = match change.version {
+        let description = match change.version {
             _ if change.deleted => "deleted".to_owned(),
             _ if change.deleting => "being deleted".to_owned(),
             1 => format!("created, {}", output::bytes(change.size)),
             _ => format!("changed, {}", output::bytes(change.size)),
         };
-        let before = if change.late { " or earlier" } else { "" };
-        let at = format!("{}{before}", change.at.format(time_format));
-        let by = change.manager.clone().unwrap_or_default();
-        [format!("@r{}", change.revision), at, what, change.key.clone(), by]
+        let time_qualifier = if change.late { " or earlier" } else { "" };
+        let time = format!("{}{time_qualifier}", change.at.format(time_format));
+        let manager = change.manager.clone().unwrap_or_default();
+        [format!("@r{}", change.revision), time, description, change.key.clone(), manager]
     };
     report.changes.iter().map(row).collect()
 }
 
-/// Shortens the times, and cuts the start off long keys: their ends are the names.
-fn narrow_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]> {
-    let mut rows = rows(report, "%m-%d %H:%M:%S");
-    let room = width.saturating_sub((0..3).map(|column| column_width(&rows, column)).sum());
-    let beside_manager = room.saturating_sub(column_width(&rows, 4));
-    let room = if beside_manager >= READABLE_KEY_CHARS { beside_manager } else { room.max(8) };
+/// Builds rows that fit in `width` columns by shortening times and long keys. Keys are cut at the
+/// start, because the object's name is at the end.
+fn build_narrow_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]> {
+    let mut rows = build_rows(report, "%m-%d %H:%M:%S");
+    let key_width = width.saturating_sub((0..3).map(|column| column_width(&rows, column)).sum());
+    let width_with_manager = key_width.saturating_sub(column_width(&rows, 4));
+    let key_width = if width_with_manager >= MIN_READABLE_KEY_CHARS {
+        width_with_manager
+    } else {
+        key_width.max(8)
+    };
 
     for [.., key, _] in &mut rows {
         let length = key.chars().count();
-        if length > room {
-            *key = std::iter::once('…').chain(key.chars().skip(length - room + 1)).collect();
+        if length > key_width {
+            *key = std::iter::once('…').chain(key.chars().skip(length - key_width + 1)).collect();
         }
     }
     rows
 }
 
-/// Includes the gap after the column.
+/// Returns the width of a table column, including the gap after it.
 fn column_width(rows: &[[String; 5]], column: usize) -> usize {
     let cells = rows.iter().map(|row| row[column].chars().count());
     cells.fold(COLUMNS[column].0.len(), usize::max) + 2
@@ -284,29 +317,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_revision_before_the_first_mark_is_recommended() {
-        // Revision, key, and what happened: changed, marked or deleted.
+    fn hint_names_the_revision_before_the_object_was_marked_for_deletion() {
+        // The revision, the key, and the event: `c` changed, `m` marked for deletion, `d` deleted.
         type Row = (i64, &'static str, char);
         let cases: [(&[Row], bool, i64); 6] = [
             (&[(5, "a", 'c'), (9, "a", 'd')], false, 8),
             (&[(5, "a", 'c'), (7, "a", 'm'), (9, "a", 'd')], false, 6),
             (&[(5, "a", 'c'), (6, "a", 'm'), (7, "a", 'm'), (9, "a", 'd')], false, 5),
-            // An earlier object of that name is another matter.
+            // An earlier object with the same name is ignored.
             (&[(2, "a", 'm'), (3, "a", 'd'), (5, "a", 'c'), (9, "a", 'd')], false, 8),
             // A namespace is marked first, and deleted last.
             (&[(4, "ns", 'm'), (6, "a", 'd'), (7, "b", 'd'), (9, "ns", 'd')], true, 3),
-            // One that still waits for its end was not deleted.
+            // An object that is marked but still exists does not count as deleted.
             (&[(4, "b", 'm'), (9, "a", 'd')], true, 8),
         ];
         for (rows, prefix, expected) in cases {
-            let change = |(revision, key, what): &Row| KeyChange {
+            let change = |(revision, key, event): &Row| KeyChange {
                 cluster_id: ClusterId(1),
                 revision: Revision(*revision),
                 at: DateTime::UNIX_EPOCH,
                 late: false,
                 key: (*key).to_owned(),
-                deleted: *what == 'd',
-                deleting: *what == 'm',
+                deleted: *event == 'd',
+                deleting: *event == 'm',
                 version: 2,
                 size: 1,
                 manager: None,
@@ -326,7 +359,7 @@ mod tests {
                 newest: Some(ClusterId(1)),
             };
             let selector = Selector { keys: vec!["a".into()], prefix, ..Selector::default() };
-            let note = before_deletion(&report, &selector).unwrap().text;
+            let note = deletion_hint(&report, &selector).unwrap().text;
             assert!(note.contains(&format!("get @r{expected} ")), "{rows:?}: {note}");
         }
     }

@@ -1,4 +1,4 @@
-//! `etcdr stream run`: archives every change in the foreground, for those without an agent.
+//! `etcdr stream run`: runs continuous backup in the foreground, for setups without an agent.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use crate::failure::{Failure, Result};
 use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global};
 
-/// How often the log says how far the stream is.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+/// The minimum interval between log messages about the archive's progress.
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Run continuous backup in the foreground, without an agent
 ///
@@ -37,22 +37,26 @@ pub(in crate::commands) struct Args {
 }
 
 impl Args {
-    /// What was typed, over the file.
-    pub(super) fn layer(&self, over: &mut Layers) {
-        self.etcd.layer(over);
-        self.storing.layer(over);
+    /// Adds the command's flags to the configuration overrides.
+    pub(super) fn layer(&self, overrides: &mut Layers) {
+        self.etcd.layer(overrides);
+        self.storing.layer(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         agent::begin_log(global);
         let settings = &global.settings;
-        let ends = stop.wind_up(settings.config.agent.grace.0);
-        let (name, instance) = (agent::name(global), context::random_hex::<8>()?);
+        let shutdown = stop.wind_up(settings.config.agent.grace.0);
+        let name = agent::name(global);
+        let instance = context::random_hex::<8>()?;
         tracing::info!(cluster = %global.cluster, "starting continuous backup");
-        let (pace, printed_at) = (BasePace::default(), Mutex::new(None));
-        let take_base = || pace.take(snapshot(global)).boxed();
+
+        let pace = BasePace::default();
+        let last_logged_at = Mutex::new(None);
+        let take_base = || pace.take(take_base_snapshot(global)).boxed();
         let prune = || prune::old_changes(settings, context::now()).boxed();
-        let (rank, hear) = (|| 0, |archived: Archived| say(&printed_at, archived));
+        let rank = || 0;
+        let on_progress = |archived: Archived| log_progress(&last_logged_at, archived);
         let accounts = Accounts::default();
         let archiver = Archiver {
             settings,
@@ -66,17 +70,18 @@ impl Args {
             take_base: &take_base,
             prune: &prune,
             accounts: &|| accounts.seen(),
-            // What differs is in the log.
+            // Hash mismatches are already logged.
             compared: &|_| {},
-            hear: &hear,
+            hear: &on_progress,
             report_lost: &|error| tracing::error!(%error, "archived changes are missing"),
         };
-        let failed = |error: &Error| {
+
+        let log_failure = |error: &Error| {
             let next = error.diagnosis().next;
             tracing::warn!(%error, %next, "continuous backup failed; retrying");
         };
         tokio::select! {
-            () = archiver.keep_on(ends, &failed) => {}
+            () = archiver.keep_on(shutdown, &log_failure) => {}
             never = accounts.follow(&archiver) => match never {},
         }
         tracing::info!("stopped");
@@ -84,23 +89,25 @@ impl Args {
     }
 }
 
-/// Takes a snapshot that the stream goes on from.
-async fn snapshot(global: &Global) -> Result<SnapshotId, String> {
-    let taken = async {
+/// Takes the base snapshot from which the change archive continues, and returns its ID.
+async fn take_base_snapshot(global: &Global) -> Result<SnapshotId, String> {
+    let save = async {
         let repository = Arc::new(global.open().await?);
         Ok::<_, Failure>(save_once(&repository, global, None).await??)
     };
-    let saved = taken.await.map_err(|error| format!("{error:#}"))?;
+    let saved = save.await.map_err(|error| format!("{error:#}"))?;
     let first = saved.first().map(|saved| saved.manifest.id);
     first.ok_or_else(|| "no snapshot was taken".to_owned())
 }
 
-/// Says how far the stream is: at its beginning, and from time to time.
-fn say(printed_at: &Mutex<Option<Instant>>, archived: Archived) {
-    let Ok(mut printed_at) = printed_at.lock() else { return };
-    if printed_at.is_none_or(|printed_at| printed_at.elapsed() >= SAY_EVERY) {
-        *printed_at = Some(Instant::now());
-        let (revision, behind) = (archived.durable.0, archived.behind);
+/// Logs the archive's progress on the first call, and then at most once per interval.
+fn log_progress(last_logged_at: &Mutex<Option<Instant>>, archived: Archived) {
+    let Ok(mut last_logged_at) = last_logged_at.lock() else { return };
+    if last_logged_at.is_none_or(|last_logged_at| last_logged_at.elapsed() >= PROGRESS_LOG_INTERVAL)
+    {
+        *last_logged_at = Some(Instant::now());
+        let revision = archived.durable.0;
+        let behind = archived.behind;
         tracing::info!(revision, behind, "archived all changes up to this revision");
     }
 }

@@ -1,4 +1,4 @@
-//! The connection to the target cluster, and the flags with which a later command reaches it.
+//! Connects to the target cluster, and provides the flags that later commands need to reach it.
 
 use std::path::{Path, PathBuf};
 
@@ -12,35 +12,37 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 
+/// The path of the administrator's kubeconfig on a kubeadm host.
 const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
+/// A connection to the etcd cluster into which objects are restored.
 pub(super) struct Connection {
     pub(super) client: Client,
-    /// The status before any comparison or write.
+    /// etcd's status at connection time, before any comparison or write.
     pub(super) status: Status,
     options: ConnectOptions,
     /// Whether the endpoint comes from this host's static pod manifest.
-    is_of_host: bool,
+    is_local_member: bool,
 }
 
 impl Connection {
-    /// Without a configured endpoint, it connects to the etcd member of this kubeadm host.
+    /// Connects to the configured endpoint, or else to the etcd member of this kubeadm host.
     pub(super) async fn open(global: &Global, host: Option<&Host>) -> Result<Self> {
         let settings = &global.settings;
         let is_configured =
             settings.config.etcd != Config::default().etcd || !settings.typed.endpoints.is_empty();
-        let of_host = host.filter(|_| !is_configured).map(Host::connect);
-        let is_of_host = of_host.is_some();
+        let local_options = host.filter(|_| !is_configured).map(Host::connect);
+        let is_local_member = local_options.is_some();
 
-        let options = of_host.or(settings.endpoints()?.into_iter().next());
+        let options = local_options.or(settings.endpoints()?.into_iter().next());
         let options = options
             .ok_or_else(|| CliError::usage("no etcd endpoint specified", "Pass --endpoints."))?;
         let client = Client::connect(&options).await?;
         let status = client.status().await?;
-        Ok(Self { client, status, options, is_of_host })
+        Ok(Self { client, status, options, is_local_member })
     }
 
-    /// Returns the flags that select this cluster from any directory, unquoted.
+    /// Returns the unquoted flags that connect to this cluster from any working directory.
     pub(super) fn flags(&self, global: &Global) -> Result<Vec<String>> {
         let ConnectOptions { endpoint, cacert, cert, key, .. } = &self.options;
         let mut flags = vec!["--endpoints".to_owned(), endpoint.clone()];
@@ -57,9 +59,9 @@ impl Connection {
         Ok(flags)
     }
 
-    /// Returns a kubectl command for this cluster, as far as this host can tell.
+    /// Returns the kubectl command for this cluster, with kubeadm's kubeconfig if it applies.
     pub(super) fn kubectl(&self) -> String {
-        if self.is_of_host && Path::new(ADMIN_KUBECONFIG).exists() {
+        if self.is_local_member && Path::new(ADMIN_KUBECONFIG).exists() {
             format!("kubectl --kubeconfig {}", quote(ADMIN_KUBECONFIG))
         } else {
             "kubectl".to_owned()

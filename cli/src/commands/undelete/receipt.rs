@@ -9,23 +9,27 @@ use etcdr_schemas::{ExitCode, Revision, Subcommand, SuggestedCommand};
 
 use super::Args;
 use super::connection::Connection;
-use super::transfer::is_dash;
+use super::transfer::is_stdio;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::{context, output};
 
-/// The places that hold a receipt.
+/// Writes the receipt of an undelete to a file, to stdout, or to both.
 pub(super) struct ReceiptStore {
-    /// `-` if no file can be written, and the receipt is only on stdout.
+    /// The path of the receipt file, or `-` if no file is writable and the receipt is only on
+    /// stdout.
     path: PathBuf,
     /// Whether the receipt is also printed, as one line of JSON each time.
     is_printed: bool,
     /// Whether the user is on another host.
     is_remote: bool,
+    /// The flags with which the undo command connects to etcd.
     connection_flags: Vec<String>,
+    /// The kubectl command to use in the undo commands.
     kubectl: String,
-    before: Revision,
+    /// etcd's revision before the first write.
+    revision_before: Revision,
 }
 
 impl ReceiptStore {
@@ -45,7 +49,7 @@ impl ReceiptStore {
             is_remote,
             connection_flags: [etcd.flags(global)?, args.etcd.login_flags()].concat(),
             kubectl: if is_remote { "kubectl".to_owned() } else { etcd.kubectl() },
-            before: etcd.status.revision,
+            revision_before: etcd.status.revision,
         };
         let paths = match &args.receipt {
             Some(dash) if is_printed => [default_paths(global), vec![dash.clone()]].concat(),
@@ -55,14 +59,14 @@ impl ReceiptStore {
 
         let mut problem = "neither HOME nor XDG_STATE_HOME is set".to_owned();
         for path in paths {
-            // It may be the only record of an earlier run.
-            if !is_dash(&path) && path.symlink_metadata().is_ok() {
+            // Never overwrite a file, because it may be the only record of an earlier run.
+            if !is_stdio(&path) && path.symlink_metadata().is_ok() {
                 problem = format!("{} already exists", path.display());
                 continue;
             }
 
             store.path = path;
-            match store.write(&store.receipt(plan, preview.clone(), None)) {
+            match store.write(&store.build_receipt(plan, preview.clone(), None)) {
                 Ok(()) => {
                     if !global.quiet && !is_printed {
                         output::say(format!("stored the receipt in {}", store.path.display()));
@@ -83,14 +87,14 @@ impl ReceiptStore {
         .into())
     }
 
-    /// Adds the results, and returns the final report.
+    /// Rewrites the receipt with the results of the writes, and returns the final report.
     pub(super) fn finish(
         self,
         plan: &Plan,
         preview: UndeleteReport,
         outcome: &Outcome<'_>,
     ) -> UndeleteReport {
-        let report = self.receipt(plan, preview, Some(outcome));
+        let report = self.build_receipt(plan, preview, Some(outcome));
         if let Err(error) = self.write(&report) {
             output::say(format!(
                 "cannot add the results to the receipt, so it lists only the planned writes: \
@@ -100,7 +104,8 @@ impl ReceiptStore {
         report
     }
 
-    fn receipt(
+    /// Builds the receipt with its undo commands. `outcome` is `None` before the writes.
+    fn build_receipt(
         &self,
         plan: &Plan,
         preview: UndeleteReport,
@@ -110,9 +115,9 @@ impl ReceiptStore {
         let undo = self.connection_flags.iter().fold(undo, SuggestedCommand::value).args(["--yes"]);
         let tools = UndoTools { kubectl: self.kubectl.clone(), undo: undo.to_string() };
 
-        let mut receipt = plan.receipt(preview, self.before, outcome, &tools);
-        receipt.receipt = (!is_dash(&self.path)).then(|| self.path.display().to_string());
-        if !receipt.undo_entries.is_empty() && (self.is_remote || is_dash(&self.path)) {
+        let mut receipt = plan.receipt(preview, self.revision_before, outcome, &tools);
+        receipt.receipt = (!is_stdio(&self.path)).then(|| self.path.display().to_string());
+        if !receipt.undo_entries.is_empty() && (self.is_remote || is_stdio(&self.path)) {
             receipt.undo_limits.push(
                 "Run the undo command in the same place as this one, for example through the same \
                  `kubectl exec -i`. With --undo -, it reads the receipt from stdin."
@@ -124,7 +129,7 @@ impl ReceiptStore {
 
     fn write(&self, receipt: &UndeleteReport) -> Result<()> {
         let document = receipt.clone().report();
-        if !is_dash(&self.path) {
+        if !is_stdio(&self.path) {
             outfile::replace(&self.path, &serde_json::to_vec_pretty(&document)?)?;
         }
         if self.is_printed {
@@ -134,11 +139,13 @@ impl ReceiptStore {
     }
 }
 
-/// In the agent's pod, only the agent's state directory is writable.
+/// Returns the paths to try for the receipt: in the user's state directory, then in the agent's. In
+/// the agent's pod, only the latter is writable.
 fn default_paths(global: &Global) -> Vec<PathBuf> {
     let name = context::now().format("undelete-%Y%m%dT%H%M%S%.3fZ.json").to_string();
-    let of_agent = global.settings.config.agent.state_dir.as_ref();
-    let of_agent = of_agent.and_then(|directory| context::absolute(Path::new(directory)).ok());
-    let directories = context::user_state().into_iter().chain(of_agent);
+    let agent_state_dir = global.settings.config.agent.state_dir.as_ref();
+    let agent_state_dir =
+        agent_state_dir.and_then(|directory| context::absolute(Path::new(directory)).ok());
+    let directories = context::user_state().into_iter().chain(agent_state_dir);
     directories.map(|directory| directory.join("receipts").join(&name)).collect()
 }

@@ -11,76 +11,81 @@ use etcdr_schemas::report::undelete::{
 
 use crate::output;
 
-/// Longer undo commands are only in the receipt.
+/// The maximum total size of the undo commands to print. Longer ones appear only in the receipt.
 const MAX_UNDO_BYTES: usize = 1200;
-/// Names in a list that needs no action. JSON output has all of them.
+/// The maximum number of names in a list that needs no action. JSON output has all of them.
 const MAX_UNIMPORTANT_NAMES: usize = 10;
 
-pub(super) fn report(report: &UndeleteReport, has_all_commands: bool) -> String {
+/// Renders a preview or the result of a restore. `show_all_commands` lifts the size limit on the
+/// undo commands.
+pub(super) fn restore_report(report: &UndeleteReport, show_all_commands: bool) -> String {
     let mut lines = vec![format!("Source: {}", report.from)];
-    lines.extend(report.target.iter().map(target));
-    lines.extend(verdicts(&report.objects));
-    lines.extend(not_found(report));
+    lines.extend(report.target.iter().map(render_target));
+    lines.extend(render_verdicts(&report.objects));
+    lines.extend(not_found_lines(report));
 
     let undo_bytes: usize = report.undo_commands.iter().map(String::len).sum();
-    if undo_bytes > MAX_UNDO_BYTES && report.receipt.is_some() && !has_all_commands {
+    if undo_bytes > MAX_UNDO_BYTES && report.receipt.is_some() && !show_all_commands {
         lines.push("To undo, run the commands in the receipt's `undo_commands` field.".to_owned());
     } else {
-        lines.extend(commands("To undo:", &report.undo_commands));
+        lines.extend(render_commands("To undo:", &report.undo_commands));
     }
     lines.extend(report.undo_limits.iter().cloned());
 
     let receipt = report.receipt.as_ref().map(|path| format!(" Receipt: {path}"));
-    lines.push(result(report, "restored") + &receipt.unwrap_or_default());
+    lines.push(render_result(report, "restored") + &receipt.unwrap_or_default());
     lines.join("\n")
 }
 
+/// Renders the report of `--undo`.
 pub(super) fn undo_report(report: &UndeleteReport) -> String {
     let endpoints = report.target.iter().map(|target| format!("Target: {}", target.endpoint));
-    let mut lines: Vec<_> = endpoints.chain(verdicts(&report.objects)).collect();
-    lines.extend(commands("To delete the created objects too:", &report.undo_commands));
+    let mut lines: Vec<_> = endpoints.chain(render_verdicts(&report.objects)).collect();
+    lines.extend(render_commands("To delete the created objects too:", &report.undo_commands));
     if report.objects.iter().any(ObjectVerdict::has_warnings) {
         lines.extend(report.undo_limits.iter().cloned());
     }
-    lines.push(result(report, "reverted"));
+    lines.push(render_result(report, "reverted"));
     lines.join("\n")
 }
 
+/// Renders the report of an export to a file.
 pub(super) fn export_report(report: &UndeleteReport) -> String {
     let rows = report.lost.iter().map(|group| {
         let names: Vec<_> = group.names.iter().map(|name| shortened(name).into_owned()).collect();
         let namespace = shortened(group.namespace.as_deref().unwrap_or_default()).into_owned();
-        [namespace, shortened(&group.kind).into_owned(), first_names(&names)]
+        [namespace, shortened(&group.kind).into_owned(), abbreviate_names(&names)]
     });
     let columns = [("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
     let mut lines = vec![output::table(columns, &rows.collect::<Vec<_>>())];
-    lines.extend(not_found(report));
+    lines.extend(not_found_lines(report));
 
     let file = report.file.as_deref().unwrap_or_default();
     lines.push(format!(
         "Result: {} written to {file}. Continue with `etcdr undelete --from {}` where etcd is \
          reachable.",
-        objects(report.lost.iter().map(|group| group.names.len()).sum()),
+        object_count(report.lost.iter().map(|group| group.names.len()).sum()),
         quote(file)
     ));
     lines.join("\n")
 }
 
-/// The receiver prints the details.
+/// Renders a one-line report of an export to a pipe. The receiving command prints the details.
 pub(super) fn sent_report(report: &UndeleteReport) -> String {
-    let count = objects(report.lost.iter().map(|group| group.names.len()).sum());
+    let count = object_count(report.lost.iter().map(|group| group.names.len()).sum());
     let pinned = report
         .pinned_command
         .iter()
-        .map(|it| format!("; to send the same objects again, run: {it}"));
+        .map(|command| format!("; to send the same objects again, run: {command}"));
     format!("sent {count} from {}{}", report.from, pinned.collect::<String>())
 }
 
-pub(super) fn objects(count: usize) -> String {
+/// Formats a number of objects, such as "1 object" or "3 objects".
+pub(super) fn object_count(count: usize) -> String {
     format!("{count} object{}", if count == 1 { "" } else { "s" })
 }
 
-fn target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) -> String {
+fn render_target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) -> String {
     let relation = match relation {
         ClusterRelation::Source => "the source of the backup",
         ClusterRelation::SameData => "the source of the backup, or a restore of it",
@@ -90,17 +95,18 @@ fn target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) ->
     format!("Target: {endpoint}, etcd cluster {cluster_id} ({relation})")
 }
 
-fn not_found(report: &UndeleteReport) -> impl Iterator<Item = String> {
+fn not_found_lines(report: &UndeleteReport) -> impl Iterator<Item = String> {
     report.not_found.iter().map(|name| format!("not found in {}: {name}", report.from))
 }
 
-fn commands(heading: &str, commands: &[String]) -> Vec<String> {
+/// Renders `commands` below `heading`, or nothing if there are no commands.
+fn render_commands(heading: &str, commands: &[String]) -> Vec<String> {
     let heading = (!commands.is_empty()).then(|| heading.to_owned());
     heading.into_iter().chain(commands.iter().map(|command| format!("  {command}"))).collect()
 }
 
-/// Returns a table of the objects, and one line for each distinct reason.
-fn verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
+/// Renders a table of the objects, followed by one line for each distinct reason.
+fn render_verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     let mut reasons = BTreeMap::<_, Vec<_>>::new();
     for object in objects {
@@ -119,13 +125,13 @@ fn verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
             let full_name = format!("{kind}/{name}{scope}{namespace}");
             reasons.entry((rank, label, &reason.text)).or_default().push(full_name);
         }
-        let group = (object.verdict, status(object), namespace, kind);
+        let group = (object.verdict, status_label(object), namespace, kind);
         groups.entry(group).or_default().push(name.into_owned());
     }
 
     let rows = groups.into_iter().map(|((verdict, status, namespace, kind), names)| {
         let is_unimportant = verdict == Verdict::Present || kind == "events";
-        let names = if is_unimportant { first_names(&names) } else { names.join(", ") };
+        let names = if is_unimportant { abbreviate_names(&names) } else { names.join(", ") };
         [status.to_owned(), namespace.into_owned(), kind.into_owned(), names]
     });
     let columns = [("STATUS", 0), ("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
@@ -134,13 +140,14 @@ fn verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
     lines.push(String::new());
     lines.extend(reasons.into_iter().map(|((_, label, text), names)| {
         let is_summary = matches!(label, "skipped" | "note") && names.len() > 3;
-        let subject = if is_summary { self::objects(names.len()) } else { names.join(", ") };
+        let subject = if is_summary { object_count(names.len()) } else { names.join(", ") };
         format!("{label}: {subject}: {text}")
     }));
     lines
 }
 
-const fn status(object: &ObjectVerdict) -> &'static str {
+/// Returns the text of an object's STATUS column: its result, or else the planned action.
+const fn status_label(object: &ObjectVerdict) -> &'static str {
     match (object.result, object.verdict) {
         (Some(WriteResult::DeletedAgain), _) => "deleted again",
         (Some(WriteResult::Conflict), _) => "conflict",
@@ -157,24 +164,27 @@ const fn status(object: &ObjectVerdict) -> &'static str {
     }
 }
 
-fn first_names(names: &[String]) -> String {
+/// Joins the first few names, and counts the rest.
+fn abbreviate_names(names: &[String]) -> String {
     match names.split_at_checked(MAX_UNIMPORTANT_NAMES) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),
     }
 }
 
-fn result(report: &UndeleteReport, done: &str) -> String {
+/// Renders the final `Result:` line, which counts the objects by status.
+fn render_result(report: &UndeleteReport, past_tense_verb: &str) -> String {
     let writes = report.objects.iter().filter(|object| object.verdict.is_write()).count();
     let mut parts = vec![match report.back {
-        Some(count) => format!("{count} of {} {done}", objects(writes)),
-        None => format!("{} would be {done}", objects(writes)),
+        Some(count) => format!("{count} of {} {past_tense_verb}", object_count(writes)),
+        None => format!("{} would be {past_tense_verb}", object_count(writes)),
     }];
 
-    let others = ["deleted again", "conflict", "not written", "blocked", "present", "skipped"];
-    for wanted in others {
-        let count = report.objects.iter().filter(|object| status(object) == wanted).count();
-        parts.extend((count > 0).then(|| format!("{count} {wanted}")));
+    let other_labels =
+        ["deleted again", "conflict", "not written", "blocked", "present", "skipped"];
+    for label in other_labels {
+        let count = report.objects.iter().filter(|object| status_label(object) == label).count();
+        parts.extend((count > 0).then(|| format!("{count} {label}")));
     }
     let missing = report.not_found.len();
     parts.extend((missing > 0).then(|| format!("{missing} not found")));

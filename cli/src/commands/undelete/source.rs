@@ -18,73 +18,78 @@ use crate::options::Global;
 use crate::resolve::{Lookup, finder};
 use crate::{name_cache, output};
 
-/// A word with one of these endings is a mistyped file rather than a custom kind or a key.
-const FILE_ENDINGS: [&str; 7] = [".db", ".age", ".zst", ".gz", ".tgz", ".zip", ".tar"];
+/// Suffixes that mark an argument as a mistyped file name, rather than a custom kind or a key.
+const FILE_SUFFIXES: [&str; 7] = [".db", ".age", ".zst", ".gz", ".tgz", ".zip", ".tar"];
 
-/// The objects of a request.
+/// The objects to restore, as read from a backup or an export.
 pub(super) struct Request {
     pub(super) objects: Objects,
     /// The exit code if nothing else goes wrong.
     pub(super) code: ExitCode,
-    /// The same command line with a name that keeps referring to this recovery point.
-    pub(super) pinned: Option<SuggestedCommand>,
+    /// The user's command line with a fixed recovery point, so that a rerun selects the same data.
+    pub(super) pinned_command: Option<SuggestedCommand>,
 }
 
+/// Reads the objects that `args` selects from the named or automatically chosen recovery point.
 pub(super) async fn read(
     args: &Args,
     global: &Global,
     encryption: &EncryptionConfig,
 ) -> Result<Request> {
-    let has_files = global.settings.config.repository.has_files();
-    let is_source = |word: &&str| names_source(word, args.objects.words(), has_files);
-    let typed = args.source.as_deref().filter(is_source);
+    let has_external_snapshots = global.settings.config.repository.has_files();
+    let is_source =
+        |word: &&str| is_source_argument(word, args.objects.names(), has_external_snapshots);
+    let named_source = args.source.as_deref().filter(is_source);
     let selector = match args.source.as_deref() {
-        Some(object) if typed.is_none() => args.objects.with_first(object).selector()?,
+        Some(object) if named_source.is_none() => {
+            args.objects.with_leading_name(object).selector()?
+        }
         _ => args.objects.selector()?,
     };
 
-    let name = match typed {
+    let name = match named_source {
         Some(name) => name.to_owned(),
         None => choose_point(args, global, &selector, encryption).await?,
     };
     let (Keys { source, label, cluster_id, .. }, code) =
         objects::open_keys(global, &name, args.moment).await?;
 
-    let (mut objects, found) =
+    let (mut objects, search) =
         undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await?;
-    name_cache::note_kinds(global, found.custom_kinds());
+    name_cache::note_kinds(global, search.custom_kinds());
     if objects.all.is_empty() {
-        return Err(objects::missing(&name, &found).into());
+        return Err(objects::not_found_error(&name, &search).into());
     }
 
-    // Unlike the label, a revision may name its etcd cluster.
+    // Prefer an `@r` name to the label, because the name may include the etcd cluster ID.
     objects.from = if name.starts_with("@r") && label.starts_with("@r") { name } else { label };
     objects.identity.cluster_id = cluster_id;
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    let pinned = pinned_command(words.collect(), typed, &objects.from);
-    Ok(Request { objects, code, pinned })
+    let pinned_command = pin_command(words.collect(), named_source, &objects.from);
+    Ok(Request { objects, code, pinned_command })
 }
 
-/// Returns whether the first argument is a recovery point, and not the first object or key.
-fn names_source(word: &str, rest: &[String], has_files: bool) -> bool {
+/// Returns `true` if the first argument names the source, rather than the first object or key.
+fn is_source_argument(word: &str, rest: &[String], has_external_snapshots: bool) -> bool {
     let path = Path::new(word);
     if path.join(DATABASE).exists() || path.exists() && !path.is_dir() {
         return true;
     }
-    // `crd` and `rc` look like parts of an ID.
+    // Check built-in kinds first, because `crd` and `rc` look like parts of a snapshot ID.
     if ObjectName::parse(word).is_some_and(|object| object.is_built_in()) {
         return false;
     }
 
     let is_name = word.parse::<SnapshotName>().is_ok()
-        || ["@", "latest~", "latest@", "now@"].iter().any(|start| word.starts_with(start));
-    let looks_like_file = FILE_ENDINGS.iter().any(|ending| word.ends_with(ending))
+        || ["@", "latest~", "latest@", "now@"].iter().any(|prefix| word.starts_with(prefix));
+    let looks_like_file = FILE_SUFFIXES.iter().any(|suffix| word.ends_with(suffix))
         || word.starts_with('.')
         || word.starts_with('/') && rest.iter().any(|next| !next.starts_with('/'));
     let is_directory = path.is_dir() && word != "/" && !rest.is_empty();
-    is_name || looks_like_file || is_directory || has_files && !word.starts_with('/')
+    is_name || looks_like_file || is_directory || has_external_snapshots && !word.starts_with('/')
 }
 
+/// Returns the name of the recovery point just before the selected objects were last deleted.
 async fn choose_point(
     args: &Args,
     global: &Global,
@@ -109,26 +114,28 @@ async fn choose_point(
     let finder = finder(&selected, &repository, &identities);
 
     let choice = undelete::choose_point(&finder, selector, args.moment.snapshot_only, encryption);
-    // Reading the newest snapshot then reports what is missing, with similar names.
+    // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.
     let Some(point) = Box::pin(choice).await? else { return Ok("latest".to_owned()) };
     output::notices(&[point.notice], global.quiet);
     Ok(point.name)
 }
 
-fn pinned_command(
+/// Rebuilds the command line `words` with `name` as its recovery point, replacing `named_source`.
+fn pin_command(
     mut words: Vec<String>,
-    typed: Option<&str>,
+    named_source: Option<&str>,
     name: &str,
 ) -> Option<SuggestedCommand> {
-    let first = words.iter().position(|word| word == "undelete")? + 1;
-    if let Some(typed) = typed {
+    let first_argument = words.iter().position(|word| word == "undelete")? + 1;
+    if let Some(named_source) = named_source {
         // A flag's value may be the same word, so prefer one that does not follow a flag.
-        let positions = || (first..words.len()).filter(|index| words[*index] == typed);
+        let positions =
+            || (first_argument..words.len()).filter(|index| words[*index] == named_source);
         let position = positions().find(|index| !words[index - 1].starts_with('-'));
         words.remove(position.or_else(|| positions().next())?);
     }
 
-    words.insert(first, name.to_owned());
+    words.insert(first_argument, name.to_owned());
     Some(words.iter().fold(Subcommand::Rerun.command(), SuggestedCommand::value))
 }
 
@@ -158,7 +165,7 @@ mod tests {
         ];
         for (line, expected) in cases {
             let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(names_source(&words[0], &words[1..], false), expected, "{line}");
+            assert_eq!(is_source_argument(&words[0], &words[1..], false), expected, "{line}");
         }
     }
 
@@ -169,9 +176,9 @@ mod tests {
             ("undelete -n now now $x", Some("now"), "etcdr undelete @r7 -n now '$x'"),
             ("undelete --replace now cm", Some("now"), "etcdr undelete @r7 --replace cm"),
         ];
-        for (line, typed, expected) in cases {
+        for (line, named_source, expected) in cases {
             let words = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(pinned_command(words, typed, "@r7").unwrap().to_string(), expected);
+            assert_eq!(pin_command(words, named_source, "@r7").unwrap().to_string(), expected);
         }
     }
 }

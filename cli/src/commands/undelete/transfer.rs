@@ -1,5 +1,5 @@
-//! `--to` and `--from`: carries the objects from the host with the decryption key to one that
-//! reaches etcd, in an encrypted file or through a pipe.
+//! `undelete --to` and `--from`: transfer objects from the host that has the decryption key to a
+//! host that can reach etcd, in an encrypted file or through a pipe.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Read, Write as _};
@@ -49,30 +49,34 @@ pub(super) struct TransferFlags {
 
 /// The destination of `--to`.
 pub(super) enum Destination {
+    /// An encrypted file. `name` is its path, for messages.
     File { name: String, file: Box<OutFile>, encryption: EncryptTo },
+    /// Standard output, which may be unencrypted only if it is a pipe.
     Stdout(Option<EncryptTo>),
 }
 
 impl TransferFlags {
+    /// Returns `true` if the objects come from an export (`--from`) rather than from a backup.
     pub(super) const fn has_input(&self) -> bool {
         self.from.is_some()
     }
 
-    /// Returns whether the objects arrive on stdin, so that the user is probably on another host.
+    /// Returns `true` if the objects arrive on stdin, in which case the user is probably on another
+    /// host.
     pub(super) fn reads_stdin(&self) -> bool {
-        self.from.as_deref().is_some_and(is_dash)
+        self.from.as_deref().is_some_and(is_stdio)
     }
 
-    /// Checks `--to` before anything is read.
+    /// Validates and opens the destination of `--to`, if set. Call this before reading any objects.
     pub(super) fn destination(&self) -> Result<Option<Destination>> {
         let Some(path) = &self.to else { return Ok(None) };
         let encryption = match &self.passphrase_file {
-            Some(file) => Some(EncryptTo::Passphrase(passphrase(file)?)),
+            Some(file) => Some(EncryptTo::Passphrase(read_passphrase(file)?)),
             None if self.recipient.is_empty() => None,
             None => Some(EncryptTo::Recipients(Recipients::parse_or_read(&self.recipient)?)),
         };
 
-        match (is_dash(path), encryption) {
+        match (is_stdio(path), encryption) {
             (true, _) if io::stdout().is_terminal() => {
                 let next = "Pipe the output into `etcdr undelete --from -`.";
                 Err(CliError::usage("cannot write exported objects to a terminal", next).into())
@@ -96,23 +100,24 @@ impl TransferFlags {
     pub(super) async fn read(&self, global: &Global) -> Result<Objects> {
         let path = self.from.clone().unwrap_or_default();
         let identities = match &self.passphrase_file {
-            Some(file) => Identities::of_passphrase(passphrase(file)?),
+            Some(file) => Identities::of_passphrase(read_passphrase(file)?),
             None => global.identities()?,
         };
 
         let read = move || {
-            if is_dash(&path) {
+            if is_stdio(&path) {
                 return read_stdin(&identities);
             }
-            let file = File::open(&path).map_err(|error| unreadable(&path, &error))?;
-            decrypt(BufReader::new(file), &path.display().to_string(), &identities)
+            let file = File::open(&path).map_err(|error| read_error(&path, &error))?;
+            decrypt_export(BufReader::new(file), &path.display().to_string(), &identities)
         };
         Ok(blocking(read).await??)
     }
 }
 
+/// Reads an export from stdin. An unencrypted export is accepted only from a pipe.
 fn read_stdin(identities: &Identities) -> Result<Objects, CliError> {
-    let no_data = || CliError {
+    let no_data_error = || CliError {
         what: "cannot read the objects: stdin is empty or a terminal".to_owned(),
         safe: "Nothing was changed.".into(),
         next: "Check that the command before the pipe succeeds. If you use `kubectl exec`, run it \
@@ -121,27 +126,31 @@ fn read_stdin(identities: &Identities) -> Result<Objects, CliError> {
         code: ExitCode::Failed,
     };
     if io::stdin().is_terminal() {
-        return Err(no_data());
+        return Err(no_data_error());
     }
 
     let mut input = io::stdin().lock();
-    let start = input.fill_buf().map_err(|error| unreadable("stdin".as_ref(), &error))?;
+    let start = input.fill_buf().map_err(|error| read_error("stdin".as_ref(), &error))?;
     match start.first() {
-        None => Err(no_data()),
-        // The plain format starts with the program's name, and age's does not.
-        Some(b'e') if output::is_pipe(io::stdin()) => parse(&mut input, "stdin"),
+        None => Err(no_data_error()),
+        // An unencrypted export starts with "etcdr", whereas an age file does not.
+        Some(b'e') if output::is_pipe(io::stdin()) => parse_export(&mut input, "stdin"),
         Some(b'e') => Err(CliError::usage(
             "an unencrypted export can be read only from a pipe, not from a file",
             "Delete the file, because it may contain Secrets. Then pipe the output of `etcdr \
              undelete --to -` directly into this command.",
         )),
-        Some(_) => decrypt(input, "stdin", identities),
+        Some(_) => decrypt_export(input, "stdin", identities),
     }
 }
 
-fn decrypt(input: impl BufRead, name: &str, identities: &Identities) -> Result<Objects, CliError> {
+fn decrypt_export(
+    input: impl BufRead,
+    name: &str,
+    identities: &Identities,
+) -> Result<Objects, CliError> {
     match identities.decrypt_file(input, name) {
-        Ok(mut plaintext) => parse(&mut plaintext, name),
+        Ok(mut plaintext) => parse_export(&mut plaintext, name),
         Err(error) if error.exit_code() == ExitCode::Key => Err(CliError {
             code: ExitCode::Key,
             ..CliError::usage(
@@ -151,27 +160,28 @@ fn decrypt(input: impl BufRead, name: &str, identities: &Identities) -> Result<O
                  with --identity.",
             )
         }),
-        Err(error) => Err(corrupt(error.to_string())),
+        Err(error) => Err(corrupt_export_error(error.to_string())),
     }
 }
 
-fn parse(input: &mut dyn Read, name: &str) -> Result<Objects, CliError> {
-    Objects::read(input).map_err(|error| corrupt(format!("cannot use {name}: {error}")))
+fn parse_export(input: &mut dyn Read, name: &str) -> Result<Objects, CliError> {
+    Objects::read(input)
+        .map_err(|error| corrupt_export_error(format!("cannot use {name}: {error}")))
 }
 
-fn corrupt(what: String) -> CliError {
+fn corrupt_export_error(what: String) -> CliError {
     let next = "Export the objects again with --to, and repeat the transfer.".into();
     CliError { what, safe: "Nothing was changed.".into(), next, code: ExitCode::Damaged }
 }
 
 impl Destination {
-    /// Writes the objects and prints the report. Returns whether a requested name is missing.
+    /// Writes the objects and prints the report. Returns `true` if a requested name was not found.
     pub(super) async fn export(self, global: &Global, request: Request) -> Result<bool> {
-        let Request { objects, pinned, .. } = request;
+        let Request { objects, pinned_command, .. } = request;
         let exported = objects.all.iter().filter(|object| !object.is_omitted());
         let mut report = UndeleteReport {
             lost: group_by_kind(exported.map(|object| &*object.key)),
-            pinned_command: pinned.map(|command| command.to_string()),
+            pinned_command: pinned_command.map(|command| command.to_string()),
             ..Plan::default().preview(&objects)
         };
         if let Self::File { name, .. } = &self {
@@ -207,18 +217,21 @@ impl Destination {
     }
 }
 
-pub(super) fn is_dash(path: &Path) -> bool {
+/// Returns `true` if `path` is `-`, which stands for stdin or stdout.
+pub(super) fn is_stdio(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-fn passphrase(path: &Path) -> Result<String, CliError> {
-    let text = File::open(path).and_then(|it| io::read_to_string(it.take(MAX_PASSPHRASE_BYTES)));
-    let text = text.map_err(|error| unreadable("the passphrase file".as_ref(), &error))?;
+/// Reads the passphrase from the first line of the file at `path`.
+fn read_passphrase(path: &Path) -> Result<String, CliError> {
+    let text =
+        File::open(path).and_then(|file| io::read_to_string(file.take(MAX_PASSPHRASE_BYTES)));
+    let text = text.map_err(|error| read_error("the passphrase file".as_ref(), &error))?;
     let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
     let next = "Put the passphrase on the first line of the passphrase file.";
     line.ok_or_else(|| CliError::usage("the passphrase is empty", next))
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> CliError {
+fn read_error(path: &Path, error: &io::Error) -> CliError {
     CliError::usage(format!("cannot read {}: {error}", path.display()), "Check the path.")
 }

@@ -12,7 +12,7 @@ use etcdr_schemas::report::undelete::ObjectVerdict;
 
 use super::connection::Connection;
 use super::render;
-use super::transfer::is_dash;
+use super::transfer::is_stdio;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -20,13 +20,14 @@ use crate::output;
 
 const MAX_RECEIPT_BYTES: u64 = 256 << 20;
 
+/// Reverts the writes in the receipt at `path`. Unless `apply` is set, only prints a preview.
 pub(super) async fn run(
     global: &Global,
     host: Option<&Host>,
     path: &Path,
     apply: bool,
 ) -> Result<ExitCode> {
-    let receipt = read(path).map_err(|error| {
+    let receipt = read_receipt(path).map_err(|error| {
         let what = format!("cannot read the receipt {}: {error}", path.display());
         CliError::usage(
             what,
@@ -64,10 +65,11 @@ pub(super) async fn run(
     Ok(if has_warnings { ExitCode::Warnings } else { ExitCode::Done })
 }
 
-/// `--receipt -` prints the receipt before and after the writes. The last complete one applies.
-fn read(path: &Path) -> io::Result<UndeleteReport> {
+/// Reads a receipt from a file or stdin. `--receipt -` prints the receipt both before and after the
+/// writes, so the last complete document is used.
+fn read_receipt(path: &Path) -> io::Result<UndeleteReport> {
     let input: Box<dyn Read> =
-        if is_dash(path) { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+        if is_stdio(path) { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
     let input = BufReader::new(input.take(MAX_RECEIPT_BYTES));
 
     let mut documents = serde_json::Deserializer::from_reader(input).into_iter();

@@ -1,17 +1,17 @@
-//! Renders the contents of a database for people.
+//! Renders the statistics of a database's contents as text.
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Breakdown, Contents, Counted, Tally};
 
 use crate::output;
 
-/// Lines of each table; JSON has more.
-const SHOWN: usize = 15;
+/// The maximum number of entries shown in each table or list. JSON output has more.
+const MAX_SHOWN_ENTRIES: usize = 15;
 
-/// The counts as text, from top to bottom: what there is, what it needs, what is wrong with leases.
-pub(super) fn human(contents: &Contents) -> String {
+/// Renders the totals, HashKV, leases, authentication, encryption keys and breakdown tables.
+pub(super) fn render_text(contents: &Contents) -> String {
     let Contents { live, rows, .. } = contents;
-    let mut parts = vec![format!(
+    let mut lines = vec![format!(
         "{}, {} of values; {} in the revision history",
         counted(live.keys, "live key"),
         output::bytes(live.bytes),
@@ -23,17 +23,19 @@ pub(super) fn human(contents: &Contents) -> String {
             Some(false) => ", DOES NOT MATCH the hash that the members reported",
             None => "",
         };
-        parts.push(format!("HashKV {} at revision {}{verdict}", hash.hash, hash.revision));
+        lines.push(format!("HashKV {} at revision {}{verdict}", hash.hash, hash.revision));
     }
-    parts.push(leases(contents));
+    lines.push(render_leases(contents));
+
     if contents.auth.users + contents.auth.roles > 0 {
         let state = if contents.auth.enabled { "enabled" } else { "disabled" };
         let users = counted(contents.auth.users, "user");
         let roles = counted(contents.auth.roles, "role");
-        parts.push(format!("authentication is {state}: {users}, {roles}"));
+        lines.push(format!("authentication is {state}: {users}, {roles}"));
     }
+
     for key in &contents.encryption_keys {
-        parts.push(format!(
+        lines.push(format!(
             "{} encrypted at rest with {} key {}: this backup is unusable without that key",
             counted(key.values, "value"),
             key.provider,
@@ -41,16 +43,18 @@ pub(super) fn human(contents: &Contents) -> String {
         ));
     }
     if !contents.encodings.is_empty() && contents.kubernetes {
-        let each = contents.encodings.iter().map(|one| format!("{} {}", one.keys, one.name));
-        parts.push(format!("values: {}", each.collect::<Vec<_>>().join(", ")));
+        let counts =
+            contents.encodings.iter().map(|entry| format!("{} {}", entry.keys, entry.name));
+        lines.push(format!("values: {}", counts.collect::<Vec<_>>().join(", ")));
     }
-    parts.extend(section("RESOURCE", &contents.resources));
-    parts.extend(section("NAMESPACE", &contents.namespaces));
-    parts.extend(section("PREFIX", &contents.prefixes));
-    parts.join("\n")
+
+    lines.extend(render_breakdown("RESOURCE", &contents.resources));
+    lines.extend(render_breakdown("NAMESPACE", &contents.namespaces));
+    lines.extend(render_breakdown("PREFIX", &contents.prefixes));
+    lines.join("\n")
 }
 
-fn leases(contents: &Contents) -> String {
+fn render_leases(contents: &Contents) -> String {
     let leases = &contents.leases;
     let mut text = format!(
         "{}, {}",
@@ -58,35 +62,39 @@ fn leases(contents: &Contents) -> String {
         counted(leases.attached_keys, "attached key")
     );
     if leases.dangling_keys > 0 {
-        let named = leases.dangling.iter().take(SHOWN).map(|lease| lease.id.as_str());
-        let named = named.collect::<Vec<_>>().join(" ");
+        let lease_ids =
+            leases.dangling.iter().take(MAX_SHOWN_ENTRIES).map(|lease| lease.id.as_str());
+        let lease_ids = lease_ids.collect::<Vec<_>>().join(" ");
         text += &format!(
-            "; {} with a lease that does not exist: {named}{}",
+            "; {} with a lease that does not exist: {lease_ids}{}",
             counted(leases.dangling_keys, "key"),
-            if leases.dangling.len() > SHOWN { " ..." } else { "" }
+            if leases.dangling.len() > MAX_SHOWN_ENTRIES { " ..." } else { "" }
         );
     }
     text
 }
 
-fn section(title: &str, breakdown: &Breakdown) -> Option<String> {
-    let mut rest = breakdown.other;
-    for Counted { keys, bytes, .. } in breakdown.named.iter().skip(SHOWN) {
-        rest.add(Tally { keys: *keys, bytes: *bytes });
+/// Renders a table of the first entries and a total for the rest. Returns `None` if it is empty.
+fn render_breakdown(title: &str, breakdown: &Breakdown) -> Option<String> {
+    let mut others = breakdown.other;
+    for Counted { keys, bytes, .. } in breakdown.named.iter().skip(MAX_SHOWN_ENTRIES) {
+        others.add(Tally { keys: *keys, bytes: *bytes });
     }
-    let line = |name: &str, keys: u64, bytes: u64| {
+
+    let make_row = |name: &str, keys: u64, bytes: u64| {
         [name.to_owned(), keys.to_string(), output::bytes(bytes)]
     };
-    let shown = breakdown.named.iter().take(SHOWN);
+    let shown = breakdown.named.iter().take(MAX_SHOWN_ENTRIES);
     let mut rows: Vec<_> = shown
-        .map(|one| {
-            let name = if one.name.is_empty() { "(no prefix)" } else { &one.name };
-            line(name, one.keys, one.bytes)
+        .map(|entry| {
+            let name = if entry.name.is_empty() { "(no prefix)" } else { &entry.name };
+            make_row(name, entry.keys, entry.bytes)
         })
         .collect();
-    if rest.keys > 0 {
-        rows.push(line("(others)", rest.keys, rest.bytes));
+    if others.keys > 0 {
+        rows.push(make_row("(others)", others.keys, others.bytes));
     }
+
     let table = |rows: Vec<_>| output::table([(title, 0), ("KEYS", 0), ("BYTES", 0)], &rows);
     (!rows.is_empty()).then(|| format!("\n{}", table(rows)))
 }

@@ -1,4 +1,4 @@
-//! `etcdr verify --stream`: checks what is archived between the snapshots.
+//! `etcdr verify --stream`: verifies the change archive.
 
 use etcdr_operations::archive::check::check;
 use etcdr_operations::exit_code;
@@ -7,40 +7,44 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Level, StreamVerifyReport};
 
-use super::super::stream::{NONE, table};
-use super::say_findings;
+use super::super::stream::{EMPTY_ARCHIVE_MESSAGE, render_ranges};
+use super::print_findings;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::finder;
 use crate::{output, progress};
 
-/// Checks the stream of the cluster at a level.
+/// Verifies the cluster's change archive at `level`, and prints the report.
 pub(super) async fn verify(global: &Global, level: Level) -> Result<ExitCode> {
     let repository = global.open().await?;
     let identities = match level {
         Level::Manifest | Level::Object => Identities::default(),
         _ => global.identities()?,
     };
+
     let finder = finder(global, &repository, &identities);
     let progress = progress::for_stderr(global.quiet);
     let report = check(&finder, level, &progress).await?;
+
     let code = exit_code::of_archive_verification(&report);
-    say_findings(&report.findings);
-    output::print(global.output, report, human)?;
+    print_findings(&report.findings);
+    output::print(global.output, report, render_text)?;
     Ok(code)
 }
 
-fn human(report: &StreamVerifyReport) -> String {
+fn render_text(report: &StreamVerifyReport) -> String {
     if report.parts.is_empty() {
-        return NONE.to_owned();
+        return EMPTY_ARCHIVE_MESSAGE.to_owned();
     }
+
     let StreamVerifyReport { segments, rows, level, .. } = report;
     let verdict = if report.ok { "valid" } else { "DAMAGED" };
-    let rows = counted(rows, "change");
+    let changes = counted(rows, "change");
     let segments = counted(segments, "segment");
     let size = output::bytes(report.bytes);
-    let mut text = table(&report.parts);
-    text.push_str(&format!("\n{rows} in {segments} ({size})"));
+
+    let mut text = render_ranges(&report.parts);
+    text.push_str(&format!("\n{changes} in {segments} ({size})"));
     for revision in &report.proven {
         text.push_str(&format!("\nrevision {revision} matches the HashKV that a member reported"));
     }

@@ -20,15 +20,15 @@ use crate::output;
 /// The words that YAML 1.1 reads as a boolean or as null.
 const RESERVED_WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
-/// Prints every object that can be decoded, and returns whether one had to be skipped.
+/// Prints every object that can be decoded. Returns `true` if any object had to be skipped.
 pub(super) fn print(
-    found: &Found,
+    search: &Found,
     encryption: &EncryptionConfig,
     format: OutputFormat,
 ) -> Result<bool> {
     let mut manifests = Vec::new();
     let mut errors = Vec::new();
-    for (key, version) in &found.keys {
+    for (key, version) in &search.keys {
         match decode(key, &version.value, encryption) {
             Ok(manifest) => manifests.push(manifest),
             Err(error) => errors.push(error),
@@ -43,7 +43,7 @@ pub(super) fn print(
         (OutputFormat::Json, _) => {
             format!("{:#}\n", json!({"apiVersion": "v1", "kind": "List", "items": manifests}))
         }
-        _ => manifests.iter().map(yaml).collect::<Vec<_>>().join("---\n"),
+        _ => manifests.iter().map(to_yaml).collect::<Vec<_>>().join("---\n"),
     };
     let mut out = output::stdout();
     out.write_all(text.as_bytes())?;
@@ -54,19 +54,20 @@ pub(super) fn print(
     Ok(!errors.is_empty())
 }
 
+/// Decrypts a stored value if necessary, and converts it into a Kubernetes manifest.
 fn decode(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Result<Value, CliError> {
-    let opened = encryption.open(key, value);
-    let plaintext = opened.as_deref().unwrap_or(value);
+    let decrypted = encryption.open(key, value);
+    let plaintext = decrypted.as_deref().unwrap_or(value);
     if let Some(manifest) = ObjectKey::parse(key).and_then(|name| to_manifest(&name, plaintext)) {
         return Ok(manifest);
     }
 
-    let what = |cause| format!("cannot decode {}: {cause}", shortened(&key_text(key)));
+    let describe = |cause| format!("cannot decode {}: {cause}", shortened(&key_text(key)));
     Err(match encoding(plaintext) {
         Encoding::Encrypted { provider, .. } if !provider.starts_with("kms") => CliError {
             code: ExitCode::Key,
             ..CliError::usage(
-                what(
+                describe(
                     "the value is encrypted at rest, and none of the available keys can decrypt \
                      it",
                 ),
@@ -75,7 +76,7 @@ fn decode(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Result<Val
             )
         },
         _ => CliError::usage(
-            what(
+            describe(
                 "only ConfigMaps, Secrets and objects stored as JSON are supported, and they must \
                  not be encrypted with KMS",
             ),
@@ -84,14 +85,14 @@ fn decode(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Result<Val
     })
 }
 
-fn yaml(manifest: &Value) -> String {
+fn to_yaml(manifest: &Value) -> String {
     let mut text = String::new();
     write_value(&mut text, manifest, 0, "");
     text
 }
 
-/// Writes a value and ends its last line. `separator` precedes a scalar; if it is empty, a
-/// collection starts on the current line. The JSON parser has limited the depth.
+/// Writes a value as YAML, followed by a newline. `separator` precedes a scalar; if it is empty, a
+/// collection starts on the current line. The JSON parser has already bounded the recursion depth.
 fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str) {
     let start_item = |text: &mut String, index: usize| {
         if index == 0 && !separator.is_empty() {
@@ -117,7 +118,7 @@ fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str)
                 write_value(text, item, indent + 2, "");
             }
         }
-        Value::String(string) if suits_block(string) => {
+        Value::String(string) if can_use_literal_block(string) => {
             *text += &format!("{separator}|{}\n", if string.ends_with('\n') { "" } else { "-" });
             for line in string.lines() {
                 let indent = if line.is_empty() { 0 } else { indent };
@@ -129,8 +130,8 @@ fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str)
     }
 }
 
-/// Returns whether a literal block reproduces the string without further indicators.
-fn suits_block(string: &str) -> bool {
+/// Returns `true` if a YAML literal block reproduces the string without further indicators.
+fn can_use_literal_block(string: &str) -> bool {
     string.contains('\n')
         && !string.starts_with(char::is_whitespace)
         && !string.ends_with("\n\n")
@@ -138,6 +139,7 @@ fn suits_block(string: &str) -> bool {
         && !string.lines().any(|line| line.ends_with(' '))
 }
 
+/// Formats a string as a single-line YAML scalar, quoted unless it is an ordinary word.
 fn inline_string(string: &str) -> String {
     let is_word = string.starts_with(|c: char| c.is_ascii_alphabetic())
         && string.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
@@ -193,10 +195,10 @@ mod tests {
         for string in strings {
             let object = json!({string: string, "list": [string, [string], {"a": string, "b": 1.5}],
                 "empty": [{}, [], null], "map": {"a": {"b": [true]}}});
-            let text = yaml(&object);
+            let text = to_yaml(&object);
             assert!(!text.contains(|c| c != '\n' && is_hidden(c)), "{text}");
             assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), object, "{text}");
         }
-        assert_eq!(yaml(&json!({"a": "on", "b": "x\ny\n"})), "a: \"on\"\nb: |\n  x\n  y\n");
+        assert_eq!(to_yaml(&json!({"a": "on", "b": "x\ny\n"})), "a: \"on\"\nb: |\n  x\n  y\n");
     }
 }

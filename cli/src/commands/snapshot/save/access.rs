@@ -34,7 +34,7 @@ pub(super) struct AccessFlags {
 }
 
 impl AccessFlags {
-    /// Returns the settings with the token and the discovered endpoints.
+    /// Returns a copy of `global` with the authentication token and the discovered endpoints.
     pub(super) async fn apply(self, global: &Global) -> Result<Global> {
         let mut global = global.clone();
         global.settings.typed.token = self.auth_jwt_token;

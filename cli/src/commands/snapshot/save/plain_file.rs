@@ -1,4 +1,4 @@
-//! `etcdr snapshot save FILE`: what `etcdctl snapshot save` does, with our checks.
+//! `etcdr snapshot save FILE`: saves to a plain file like etcdctl, but with etcdr's checks.
 
 use std::path::{Path, PathBuf};
 
@@ -16,8 +16,8 @@ use crate::failure::{Context as _, Failure, Result};
 use crate::options::{Global, OutputFormat};
 use crate::{output, progress};
 
-/// Flags about a repository, or about who saves.
-const OF_A_REPOSITORY: [(&str, &str); 10] = [
+/// The flags that apply only when saving to a repository or through an agent, as (clap ID, flag).
+const REPOSITORY_FLAGS: [(&str, &str); 10] = [
     ("repository", "--repository"),
     ("named_cluster", "--cluster"),
     ("identity", "--identity"),
@@ -30,15 +30,17 @@ const OF_A_REPOSITORY: [(&str, &str); 10] = [
     ("agent", "--agent"),
 ];
 
-/// Whoever types one of them believes that it counts. Variables that are set for other commands are
-/// no reason to refuse.
-pub(super) fn refuse_ignored(typed: &ArgMatches) -> Result<(), CliError> {
-    let mut typed = typed;
-    while let Some((_, inner)) = typed.subcommand() {
-        typed = inner;
+/// Rejects repository flags on the command line, because the user would expect them to apply.
+/// Environment variables are allowed, since they may be set for other commands.
+pub(super) fn refuse_ignored(matches: &ArgMatches) -> Result<(), CliError> {
+    let mut matches = matches;
+    while let Some((_, inner)) = matches.subcommand() {
+        matches = inner;
     }
-    let by_hand = |id: &str| typed.value_source(id) == Some(ValueSource::CommandLine);
-    let Some((_, flag)) = OF_A_REPOSITORY.into_iter().find(|(id, _)| by_hand(id)) else {
+
+    let is_on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let Some((_, flag)) = REPOSITORY_FLAGS.into_iter().find(|(id, _)| is_on_command_line(id))
+    else {
         return Ok(());
     };
     Err(CliError::usage(
@@ -47,15 +49,16 @@ pub(super) fn refuse_ignored(typed: &ArgMatches) -> Result<(), CliError> {
     ))
 }
 
-/// Writes the file.
+/// Takes a snapshot and writes it to `file`, or to stdout if `file` is `-`.
 pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
     let to_stdout = file == Path::new("-");
-    // A nightly job that names one file wants the newest there.
+    // Replace an existing file, because a nightly job may write to the same path on every run.
     let destination = if to_stdout {
         Destination::stream(output::stdout())
     } else {
         Destination::in_place_of(file.clone())
     };
+
     let config = &global.settings.config;
     let request = LiveRequest {
         endpoints: global.settings.endpoints()?,
@@ -63,23 +66,27 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
         stall_timeout: config.etcd.stall_timeout.0,
         pace: Pace::new(&config.capture, config.etcd.metrics_url.clone()),
     };
+
     let progress = progress::for_stderr(global.quiet);
-    // On a worker, beside the connection that feeds it. Dropping the set stops it.
-    let mut work = JoinSet::new();
-    work.spawn(async move { export::live(request, destination, &progress).await });
-    let saved = work
+    // Run on a worker thread, like the etcd connection. Dropping the set cancels the task.
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { export::live(request, destination, &progress).await });
+    let saved = tasks
         .join_next()
         .await
         .context("the snapshot task exited unexpectedly")?
         .map_err(Failure::other)?;
     let saved = saved.map_err(Failure::after(Work::Save))?;
+
     let notices = saved.notices();
     output::notices(&notices, global.quiet);
-    // The file is whole, and scripts for etcdctl take anything but 0 for a failure.
+    // Exit with 0 even after warnings: the file is complete, and scripts written for etcdctl treat
+    // any other code as a failure.
     if to_stdout {
-        // stdout carries the snapshot: the report would end up in it.
+        // The snapshot is on stdout, so a report would corrupt it.
         return Ok(ExitCode::Done);
     }
+
     let version = saved.server_version;
     let report = SavedFileReport {
         file: file.display().to_string(),
@@ -97,12 +104,12 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
         let SavedFileReport { size, revision, sha256, .. } = &report;
         output::say(format!("{size} bytes, revision {revision}, sha256 {sha256}"));
     }
-    output::print(global.output, report, |report| human(report, version.as_deref()))?;
+    output::print(global.output, report, |report| render_text(report, version.as_deref()))?;
     Ok(ExitCode::Done)
 }
 
-/// The lines that etcdctl prints; the second one from etcd 3.6 on.
-fn human(report: &SavedFileReport, version: Option<&str>) -> String {
+/// Renders the lines that etcdctl prints. The server version is available from etcd 3.6 on.
+fn render_text(report: &SavedFileReport, version: Option<&str>) -> String {
     let version = version.map(|version| format!("\nServer version {version}"));
     format!("Snapshot saved at {}{}", report.file, version.unwrap_or_default())
 }
