@@ -2,21 +2,22 @@
 
 use etcdr_restore_engine::kubernetes::ObjectKey;
 
-/// Returns the prefix that a key shares with others of its kind: the resource of a Kubernetes
-/// object, and at most the first two path segments of any other key. It ends with a slash, or is
-/// empty.
+/// Returns the prefix that `key` shares with other keys of the same kind.
+///
+/// For a Kubernetes object, the prefix ends with the resource name. For any other key, it consists
+/// of at most the first two path segments. The prefix ends with a slash or is empty.
 pub(crate) fn kind_prefix(key: &[u8]) -> &[u8] {
-    let length = match ObjectKey::parse(key) {
+    let prefix_len = match ObjectKey::parse(key) {
         Some(object) => {
-            let namespace = object.namespace.map_or(0, |namespace| namespace.len() + 1);
-            key.len().saturating_sub(namespace + object.name.len())
+            let namespace_len = object.namespace.map_or(0, |namespace| namespace.len() + 1);
+            key.len().saturating_sub(namespace_len + object.name.len())
         }
         None => {
             let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
             slashes.take(2).last().map_or(0, |(index, _)| index + 1)
         }
     };
-    key.get(..length).unwrap_or_default()
+    key.get(..prefix_len).unwrap_or_default()
 }
 
 #[cfg(test)]

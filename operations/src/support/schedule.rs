@@ -1,8 +1,10 @@
-//! Computes when schedules fire. Pure: the time is an argument, and every agent of a cluster gets
-//! the same answers, which is what lets them claim the same tick.
+//! Computes the times of scheduled runs.
 //!
-//! A **tick** is the nominal time, e.g. 03:00; it names the work. A tick *fires* a little later
-//! where the schedule has splay or jitter.
+//! The current time is always an argument, so every agent of a cluster computes the same times and
+//! competes for the same lock.
+//!
+//! A **tick** is the nominal time of a run, such as 03:00, and identifies that run. If the schedule
+//! has splay or jitter, the tick *fires* slightly later.
 
 use std::str::FromStr as _;
 use std::time::Duration;
@@ -17,160 +19,183 @@ use calendar::Calendar;
 
 mod calendar;
 
-/// Longest period of `@every`.
+/// The maximum period of an `@every` schedule.
 const MAX_PERIOD: Duration = Duration::from_secs(366 * 86_400);
 
-/// Years in which ticks are computed: beyond them chrono's own arithmetic comes near its ends.
-const YEARS: std::ops::Range<i32> = 1970..9000;
+/// The years for which ticks are computed. Beyond them, chrono's arithmetic approaches its limits.
+const SUPPORTED_YEARS: std::ops::Range<i32> = 1970..9000;
 
-/// One schedule, understood.
+/// A parsed schedule.
 #[derive(Debug, Clone)]
 pub struct Schedule {
     name: String,
     cluster: ClusterName,
-    ticks: Ticks,
+    recurrence: Recurrence,
+    /// The upper bound of a delay that is fixed for each cluster name.
     splay: Duration,
+    /// The upper bound of a delay that varies from tick to tick.
     jitter: Duration,
 }
 
+/// The rule that determines the ticks of a schedule.
 #[derive(Debug, Clone)]
-enum Ticks {
-    /// Multiples of so many seconds since 1970, so that agents that were started at different times
-    /// agree.
+enum Recurrence {
+    /// A period in seconds. The ticks are multiples of it since the Unix epoch, so agents agree on
+    /// them regardless of when they started.
     Every(i64),
+    /// A cron expression in a time zone.
     Calendar(Box<Calendar>),
 }
 
 impl Schedule {
-    /// Reads a schedule of the configuration.
+    /// Parses a schedule from the configuration.
     ///
     /// # Errors
-    /// What is wrong with the expression or the zone.
+    /// Fails if the cron expression or the time zone is invalid.
     pub fn parse(config: &ScheduleConfig, cluster: &ClusterName) -> Result<Self, ScheduleError> {
         let plain = Self::plain(&config.name, &config.cron, &config.time_zone, cluster)?;
         Ok(Self { splay: config.splay.0, jitter: config.jitter.0, ..plain })
     }
 
-    /// A schedule without splay and jitter: pruning, defragmentation, compaction.
+    /// Parses a schedule without splay or jitter, as used for pruning, defragmentation and
+    /// compaction.
     ///
     /// # Errors
-    /// As [`Schedule::parse`].
+    /// Fails if the cron expression or the time zone is invalid.
     pub fn plain(
         name: &str,
         cron: &str,
         time_zone: &str,
         cluster: &ClusterName,
     ) -> Result<Self, ScheduleError> {
-        let (name, cluster) = (name.to_owned(), cluster.clone());
-        let ticks = ticks(cron, zone(time_zone)?)?;
-        Ok(Self { name, cluster, ticks, splay: Duration::ZERO, jitter: Duration::ZERO })
+        let recurrence = parse_recurrence(cron, parse_zone(time_zone)?)?;
+        Ok(Self {
+            name: name.to_owned(),
+            cluster: cluster.clone(),
+            recurrence,
+            splay: Duration::ZERO,
+            jitter: Duration::ZERO,
+        })
     }
 
-    /// Its name.
+    /// Returns the name of the schedule.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The first tick after a moment; `None` when there is none that this program's calendar
-    /// reaches.
+    /// Returns the first tick that is later than `after`, or `None` if there is none in the
+    /// supported date range.
     #[must_use]
     pub fn next_after(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        if !YEARS.contains(&after.year()) {
+        if !SUPPORTED_YEARS.contains(&after.year()) {
             return None;
         }
-        match &self.ticks {
-            Ticks::Every(period) => {
-                let last = after.timestamp().div_euclid(*period);
-                DateTime::from_timestamp(last.checked_add(1)?.checked_mul(*period)?, 0)
+
+        match &self.recurrence {
+            Recurrence::Every(period) => {
+                let elapsed_periods = after.timestamp().div_euclid(*period);
+                DateTime::from_timestamp(elapsed_periods.checked_add(1)?.checked_mul(*period)?, 0)
             }
-            Ticks::Calendar(calendar) => calendar.next_after(after),
+            Recurrence::Calendar(calendar) => calendar.next_after(after),
         }
     }
 
-    /// The latest tick that is not after `now`: the one to catch up with, however many were missed.
+    /// Returns the last tick that is not later than `now`. This is the only tick to catch up on,
+    /// however many were missed.
     #[must_use]
     pub fn last_at_or_before(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        if !YEARS.contains(&now.year()) {
+        if !SUPPORTED_YEARS.contains(&now.year()) {
             return None;
         }
-        match &self.ticks {
-            Ticks::Every(period) => {
-                let last = now.timestamp().div_euclid(*period);
-                DateTime::from_timestamp(last.checked_mul(*period)?, 0)
+
+        match &self.recurrence {
+            Recurrence::Every(period) => {
+                let elapsed_periods = now.timestamp().div_euclid(*period);
+                DateTime::from_timestamp(elapsed_periods.checked_mul(*period)?, 0)
             }
-            Ticks::Calendar(calendar) => calendar.last_at_or_before(now),
+            Recurrence::Calendar(calendar) => calendar.last_at_or_before(now),
         }
     }
 
-    /// When a tick fires: splay, which is always the same for one cluster, and jitter, which
-    /// differs from tick to tick, are added. All agents of a cluster get the same.
+    /// Returns the time at which `tick` fires, after adding splay and jitter. The splay is fixed
+    /// for each cluster, and the jitter varies by tick. All agents of a cluster compute the same
+    /// time.
     #[must_use]
     pub fn fires_at(&self, tick: DateTime<Utc>) -> DateTime<Utc> {
-        let splay = share(self.splay, &[self.cluster.as_str()]);
-        let second = tick.timestamp().to_string();
-        let jitter = share(self.jitter, &[self.cluster.as_str(), &self.name, &second]);
-        let later = TimeDelta::from_std(splay.saturating_add(jitter)).unwrap_or_default();
-        tick.checked_add_signed(later).unwrap_or(tick)
+        let splay = deterministic_delay(self.splay, &[self.cluster.as_str()]);
+        let timestamp = tick.timestamp().to_string();
+        let jitter =
+            deterministic_delay(self.jitter, &[self.cluster.as_str(), &self.name, &timestamp]);
+
+        let delay = TimeDelta::from_std(splay.saturating_add(jitter)).unwrap_or_default();
+        tick.checked_add_signed(delay).unwrap_or(tick)
     }
 }
 
-/// Ticks that are compared to find the shortest time between two.
-const SAMPLE: usize = 200;
+/// The number of consecutive ticks to sample when searching for the shortest interval.
+const SAMPLED_TICKS: usize = 200;
 
-impl Ticks {
-    /// The shortest time between two ticks that follow one another; `None` when there are not two.
-    fn shortest(&self) -> Option<Duration> {
+impl Recurrence {
+    /// Returns the shortest interval between consecutive ticks, or `None` if there are fewer than
+    /// two ticks.
+    fn shortest_interval(&self) -> Option<Duration> {
         let calendar = match self {
             Self::Every(period) => return u64::try_from(*period).ok().map(Duration::from_secs),
             Self::Calendar(calendar) => calendar,
         };
-        // Any beginning will do; the answer must not depend on when it is asked.
+
+        // The start is arbitrary but fixed, so that the result does not depend on the current time.
         let first = calendar.next_after(DateTime::from_timestamp(1_700_000_000, 0)?)?;
         let ticks = std::iter::successors(Some(first), |tick| calendar.next_after(*tick));
-        let ticks: Vec<_> = ticks.take(SAMPLE).collect();
+        let ticks: Vec<_> = ticks.take(SAMPLED_TICKS).collect();
+
         let gaps = ticks.windows(2).filter_map(|pair| match pair {
-            [one, next] => (*next - *one).to_std().ok(),
+            [tick, next] => (*next - *tick).to_std().ok(),
             _ => None,
         });
         gaps.min()
     }
 }
 
-/// What is wrong with the jitter of a schedule: ticks that fire after the next one are never taken.
-fn jitter(config: &ScheduleConfig) -> Option<String> {
-    let ticks = ticks(&config.cron, zone(&config.time_zone).ok()?).ok()?;
-    let shortest = ticks.shortest()?;
-    (config.jitter.0 > shortest).then(|| {
+/// Returns an error message if the jitter exceeds the shortest interval between ticks. A tick that
+/// fires after the next one is due would never run.
+fn check_jitter(config: &ScheduleConfig) -> Option<String> {
+    let recurrence = parse_recurrence(&config.cron, parse_zone(&config.time_zone).ok()?).ok()?;
+    let shortest_interval = recurrence.shortest_interval()?;
+
+    (config.jitter.0 > shortest_interval).then(|| {
         format!(
             "must not exceed the shortest interval between runs of {:?} ({}); otherwise a run \
              could start after the next one is due",
             config.cron,
-            Span(shortest)
+            Span(shortest_interval)
         )
     })
 }
 
-/// A part of `most` that only the texts decide. SHA-256, since it must be the same in every later
-/// version.
-fn share(most: Duration, texts: &[&str]) -> Duration {
-    let most = u64::try_from(most.as_millis()).unwrap_or(u64::MAX);
-    if most == 0 {
+/// Returns a pseudorandom delay below `max` that depends only on `seeds`. It uses SHA-256, because
+/// the result must be the same in every etcdr version.
+fn deterministic_delay(max: Duration, seeds: &[&str]) -> Duration {
+    let max_millis = u64::try_from(max.as_millis()).unwrap_or(u64::MAX);
+    if max_millis == 0 {
         return Duration::ZERO;
     }
-    let digest = Sha256Digest::of(texts.join("\0").as_bytes());
-    let number =
+
+    let digest = Sha256Digest::of(seeds.join("\0").as_bytes());
+    let hash =
         digest.as_bytes().iter().take(8).fold(0u64, |sum, byte| (sum << 8) | u64::from(*byte));
-    Duration::from_millis(number % most)
+    Duration::from_millis(hash % max_millis)
 }
 
-fn zone(name: &str) -> Result<Zone, ScheduleError> {
+fn parse_zone(name: &str) -> Result<Zone, ScheduleError> {
     name.parse().map_err(|_| ScheduleError::Zone(name.to_owned()))
 }
 
-fn ticks(cron: &str, zone: Zone) -> Result<Ticks, ScheduleError> {
+/// Parses a five-field cron expression, a shorthand such as `@daily`, or an `@every` period.
+fn parse_recurrence(cron: &str, zone: Zone) -> Result<Recurrence, ScheduleError> {
     let cron = cron.trim();
-    let five = match cron {
+    let expression = match cron {
         "@hourly" => "0 * * * *",
         "@daily" | "@midnight" => "0 0 * * *",
         "@weekly" => "0 0 * * 0",
@@ -178,129 +203,146 @@ fn ticks(cron: &str, zone: Zone) -> Result<Ticks, ScheduleError> {
         "@yearly" | "@annually" => "0 0 1 1 *",
         other => other,
     };
-    if let Some(period) = five.strip_prefix("@every") {
-        return every(period).map(Ticks::Every);
+
+    if let Some(period) = expression.strip_prefix("@every") {
+        return parse_period(period).map(Recurrence::Every);
     }
-    if five.starts_with('@') {
-        return Err(ScheduleError::Short(five.to_owned()));
+    if expression.starts_with('@') {
+        return Err(ScheduleError::Short(expression.to_owned()));
     }
-    Ok(Ticks::Calendar(Box::new(Calendar::new(parse_fields(five)?, zone)?)))
+    Ok(Recurrence::Calendar(Box::new(Calendar::new(parse_fields(expression)?, zone)?)))
 }
 
-fn every(text: &str) -> Result<i64, ScheduleError> {
+/// Parses the duration after `@every`, and returns it in seconds.
+fn parse_period(text: &str) -> Result<i64, ScheduleError> {
     let Span(period) = text.parse()?;
-    let whole = period.subsec_nanos() == 0 && !period.is_zero();
+    let is_whole_seconds = period.subsec_nanos() == 0 && !period.is_zero();
     match i64::try_from(period.as_secs()) {
-        Ok(seconds) if whole && period <= MAX_PERIOD => Ok(seconds),
+        Ok(seconds) if is_whole_seconds && period <= MAX_PERIOD => Ok(seconds),
         _ => Err(ScheduleError::Period),
     }
 }
 
-/// Whether a moment is in the window of the full comparison of members: its minute is one that the
-/// expression names. Without a window, or with one that is not understood, none is.
+/// Returns `true` if `now` is within the window for full member comparisons, which consists of the
+/// minutes that the window's cron expression matches. A missing or invalid window never matches.
 #[must_use]
 pub fn in_window(config: &AgreementConfig, now: DateTime<Utc>) -> bool {
     let window = config.window.as_deref();
-    let plain =
+    let parse_window =
         |window| Schedule::plain("window", window, &config.time_zone, &ClusterName::default()).ok();
-    let began = window.and_then(plain).and_then(|window| window.last_at_or_before(now));
-    began.is_some_and(|began| now - began < TimeDelta::minutes(1))
+    let last_tick = window.and_then(parse_window).and_then(|window| window.last_at_or_before(now));
+    last_tick.is_some_and(|last_tick| now - last_tick < TimeDelta::minutes(1))
 }
 
-/// What is wrong with the times of day and the zones of a whole configuration, by the paths of
-/// their keys.
+/// Validates all cron expressions, time zones and jitters in a configuration. Returns a problem for
+/// each invalid value, with the path of its setting.
 #[must_use]
 pub fn check(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut check_key = |path: &str, cron: Option<&str>, time_zone: &str| {
-        if let Err(what) = zone(time_zone) {
-            problems.push(Problem::new(format!("{path}.time_zone"), what.to_string()));
+    let mut check_section = |path: &str, cron: Option<&str>, time_zone: &str| {
+        if let Err(error) = parse_zone(time_zone) {
+            problems.push(Problem::new(format!("{path}.time_zone"), error.to_string()));
         }
-        if let Some(Err(what)) = cron.map(|cron| ticks(cron, Zone::UTC)) {
-            problems.push(Problem::new(format!("{path}.cron"), what.to_string()));
+        if let Some(Err(error)) = cron.map(|cron| parse_recurrence(cron, Zone::UTC)) {
+            problems.push(Problem::new(format!("{path}.cron"), error.to_string()));
         }
     };
-    for (at, schedule) in config.schedules.iter().enumerate() {
-        check_key(&format!("schedules[{at}]"), Some(&schedule.cron), &schedule.time_zone);
+
+    for (index, schedule) in config.schedules.iter().enumerate() {
+        check_section(&format!("schedules[{index}]"), Some(&schedule.cron), &schedule.time_zone);
     }
     if let Some(time_zone) = &config.retention.time_zone {
-        check_key("retention", None, time_zone);
+        check_section("retention", None, time_zone);
     }
-    check_key("prune", config.prune.cron.as_deref(), &config.prune.time_zone);
-    check_key("drills", config.drills.cron.as_deref(), &config.drills.time_zone);
+    check_section("prune", config.prune.cron.as_deref(), &config.prune.time_zone);
+    check_section("drills", config.drills.cron.as_deref(), &config.drills.time_zone);
     if let Some(defragment) = &config.maintenance.defragment {
-        check_key("maintenance.defragment", Some(&defragment.cron), &defragment.time_zone);
+        check_section("maintenance.defragment", Some(&defragment.cron), &defragment.time_zone);
     }
     if let Some(compact) = &config.maintenance.compact {
-        check_key("maintenance.compact", Some(&compact.cron), &compact.time_zone);
+        check_section("maintenance.compact", Some(&compact.cron), &compact.time_zone);
     }
+
     let AgreementConfig { window, time_zone, .. } = &config.agreement;
-    if let Err(what) = zone(time_zone) {
-        problems.push(Problem::new("agreement.time_zone", what.to_string()));
+    if let Err(error) = parse_zone(time_zone) {
+        problems.push(Problem::new("agreement.time_zone", error.to_string()));
     }
-    if let Some(Err(what)) = window.as_deref().map(|window| ticks(window, Zone::UTC)) {
-        problems.push(Problem::new("agreement.window", what.to_string()));
+    if let Some(Err(error)) = window.as_deref().map(|window| parse_recurrence(window, Zone::UTC)) {
+        problems.push(Problem::new("agreement.window", error.to_string()));
     }
-    for (at, schedule) in config.schedules.iter().enumerate() {
-        let problem = jitter(schedule);
-        problems.extend(problem.map(|what| Problem::new(format!("schedules[{at}].jitter"), what)));
+
+    for (index, schedule) in config.schedules.iter().enumerate() {
+        let problem = check_jitter(schedule);
+        problems.extend(
+            problem.map(|message| Problem::new(format!("schedules[{index}].jitter"), message)),
+        );
     }
     problems
 }
 
-// Parses the five fields of a cron expression into sets.
+// Parsing of five-field cron expressions.
 
-/// The minutes, hours, days and months that an expression names: bit `n` stands for the number `n`.
+/// The fields of a cron expression as bit sets, in which bit `n` represents the value `n`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Fields {
+struct CronFields {
     minutes: u64,
     hours: u64,
     days: u64,
     months: u64,
-    /// 0 is Sunday.
+    /// The days of the week. Bit 0 is Sunday.
     weekdays: u64,
-    /// Both kinds of day were given, so either of them is enough: the rule of Vixie's cron. A field
-    /// that begins with `*` does not count as given.
-    either_day: bool,
+    /// Whether a date needs to match only one of the day of month and the day of week. As in Vixie
+    /// cron, this applies if both fields are restricted, meaning that neither starts with `*`.
+    matches_either_day: bool,
 }
 
-/// Reads five fields. Ranges, lists, steps and names are the cron crate's, for all but the weekday,
-/// which that crate counts from 1 and the rest of the world from 0.
-fn parse_fields(text: &str) -> Result<Fields, ScheduleError> {
-    if text.len() > MAX_TEXT {
+/// Parses a five-field cron expression. The `cron` crate parses every field except the day of week,
+/// which that crate numbers from 1 instead of the usual 0.
+fn parse_fields(text: &str) -> Result<CronFields, ScheduleError> {
+    if text.len() > MAX_EXPRESSION_BYTES {
         return Err(ScheduleError::TooLong);
     }
+
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [minute, hour, day, month, weekday] = fields[..] else {
         return Err(ScheduleError::Fields { text: text.to_owned(), count: fields.len() });
     };
-    fits("minute", minute, false)?;
-    fits("hour", hour, false)?;
-    fits("day of month", day, false)?;
-    fits("month", month, true)?;
-    fits("day of week", weekday, true)?;
-    let seconds_first = format!("0 {minute} {hour} {day} {month} *");
-    let parsed = cron::Schedule::from_str(&seconds_first)
-        .map_err(|error| ScheduleError::Cron { text: text.to_owned(), reason: one_line(&error) })?;
-    Ok(Fields {
-        minutes: set(parsed.minutes()),
-        hours: set(parsed.hours()),
-        days: set(parsed.days_of_month()),
-        months: set(parsed.months()),
-        weekdays: weekdays(weekday)?,
-        either_day: !day.starts_with('*') && !weekday.starts_with('*'),
+
+    validate_field("minute", minute, false)?;
+    validate_field("hour", hour, false)?;
+    validate_field("day of month", day, false)?;
+    validate_field("month", month, true)?;
+    validate_field("day of week", weekday, true)?;
+
+    let with_seconds = format!("0 {minute} {hour} {day} {month} *");
+    let parsed = cron::Schedule::from_str(&with_seconds).map_err(|error| ScheduleError::Cron {
+        text: text.to_owned(),
+        reason: summarize_error(&error),
+    })?;
+    Ok(CronFields {
+        minutes: to_bit_set(parsed.minutes()),
+        hours: to_bit_set(parsed.hours()),
+        days: to_bit_set(parsed.days_of_month()),
+        months: to_bit_set(parsed.months()),
+        weekdays: parse_weekdays(weekday)?,
+        matches_either_day: !day.starts_with('*') && !weekday.starts_with('*'),
     })
 }
 
-fn set(unit: &impl TimeUnitSpec) -> u64 {
+fn to_bit_set(unit: &impl TimeUnitSpec) -> u64 {
     unit.iter().filter(|ordinal| *ordinal < 64).fold(0, |set, ordinal| set | 1 << ordinal)
 }
 
-/// Refuses what other crons know and this one does not, by its name.
-fn fits(name: &'static str, field: &str, names: bool) -> Result<(), ScheduleError> {
-    let text = || field.to_owned();
+/// Rejects unsupported syntax in one field, with a specific error for the extensions of other cron
+/// implementations. `allows_names` permits letters, for month and weekday names.
+fn validate_field(
+    name: &'static str,
+    field: &str,
+    allows_names: bool,
+) -> Result<(), ScheduleError> {
+    let field_text = || field.to_owned();
     let upper = field.to_ascii_uppercase();
-    let digits_and = |letter: char| {
+    let has_modifier = |letter: char| {
         upper.split(',').any(|part| {
             part == letter.to_string()
                 || part
@@ -308,53 +350,60 @@ fn fits(name: &'static str, field: &str, names: bool) -> Result<(), ScheduleErro
                     .is_some_and(|rest| rest.ends_with(|c: char| c.is_ascii_digit()))
         })
     };
-    if upper.contains('#') || digits_and('L') || digits_and('W') {
-        return Err(ScheduleError::Unsupported { field: text(), name });
+
+    if upper.contains('#') || has_modifier('L') || has_modifier('W') {
+        return Err(ScheduleError::Unsupported { field: field_text(), name });
     }
     if upper.contains('?') {
-        return Err(ScheduleError::AnyMark { field: text(), name });
+        return Err(ScheduleError::AnyMark { field: field_text(), name });
     }
-    let known = |c: char| c.is_ascii_digit() || matches!(c, '*' | ',' | '-' | '/');
-    if let Some(bad) = field.chars().find(|c| !(known(*c) || names && c.is_ascii_alphabetic())) {
-        return Err(ScheduleError::Letter { field: text(), name, bad });
+
+    let is_allowed = |c: char| c.is_ascii_digit() || matches!(c, '*' | ',' | '-' | '/');
+    if let Some(bad) =
+        field.chars().find(|c| !(is_allowed(*c) || allows_names && c.is_ascii_alphabetic()))
+    {
+        return Err(ScheduleError::Letter { field: field_text(), name, bad });
     }
     Ok(())
 }
 
-/// The crate draws a picture of where it stopped; the first line says it.
-fn one_line(error: &cron::error::Error) -> String {
+/// Returns the last non-empty line of a `cron` crate error. The preceding lines only illustrate the
+/// position of the error.
+fn summarize_error(error: &cron::error::Error) -> String {
     let text = error.to_string();
     let message = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
     message.trim().chars().take(120).collect()
 }
 
-const NAMES: [&str; 7] =
+const WEEKDAY_NAMES: [&str; 7] =
     ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
 
-/// Days of the week, 0 and 7 being Sunday.
-fn weekdays(field: &str) -> Result<u64, ScheduleError> {
+/// Parses the day-of-week field into a bit set. Both 0 and 7 mean Sunday.
+fn parse_weekdays(field: &str) -> Result<u64, ScheduleError> {
     let mut set = 0;
     for part in field.split(',') {
-        let wrong = || ScheduleError::Weekday(part.to_owned());
+        let invalid = || ScheduleError::Weekday(part.to_owned());
         let (range, step) = match part.split_once('/') {
-            Some((range, step)) => (range, step.parse().map_err(|_| wrong())?),
+            Some((range, step)) => (range, step.parse().map_err(|_| invalid())?),
             None => (part, 1usize),
         };
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (0, 6),
             Some((first, last)) => {
-                let (first, last) = (day(first).ok_or_else(wrong)?, day(last).ok_or_else(wrong)?);
-                // `FRI-SUN` ends with the Sunday that comes then.
+                let first = parse_weekday(first).ok_or_else(invalid)?;
+                let last = parse_weekday(last).ok_or_else(invalid)?;
+                // A range such as `FRI-SUN` ends on the following Sunday.
                 (first, if last == 0 && first > 0 { 7 } else { last })
             }
-            None if part.contains('/') => (day(range).ok_or_else(wrong)?, 6),
+            None if part.contains('/') => (parse_weekday(range).ok_or_else(invalid)?, 6),
             None => {
-                let day = day(range).ok_or_else(wrong)?;
+                let day = parse_weekday(range).ok_or_else(invalid)?;
                 (day, day)
             }
         };
+
         if !(1..=7).contains(&step) || first > last {
-            return Err(wrong());
+            return Err(invalid());
         }
         for day in (first..=last).step_by(step) {
             set |= 1 << (day % 7);
@@ -363,43 +412,44 @@ fn weekdays(field: &str) -> Result<u64, ScheduleError> {
     Ok(set)
 }
 
-fn day(text: &str) -> Option<u32> {
+/// Parses one day of the week: a full name, a three-letter abbreviation, or a digit from 0 to 7.
+fn parse_weekday(text: &str) -> Option<u32> {
     let lower = text.to_ascii_lowercase();
-    let named = NAMES.iter().position(|name| *name == lower || name[..3] == lower);
-    match named {
+    let name_index = WEEKDAY_NAMES.iter().position(|name| *name == lower || name[..3] == lower);
+    match name_index {
         Some(day) => u32::try_from(day).ok(),
         None if lower.len() == 1 => lower.parse().ok().filter(|day| *day <= 7),
         None => None,
     }
 }
 
-// Why a schedule cannot be followed.
+// Errors.
 
-/// Longest expression that is parsed, in bytes.
-const MAX_TEXT: usize = 256;
+/// The maximum length of a cron expression.
+const MAX_EXPRESSION_BYTES: usize = 256;
 
-/// What is wrong with the expression or the zone of a schedule, as a sentence for whoever wrote it.
+/// An error in the cron expression or the time zone of a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// There is no such zone.
+    /// The time zone is unknown.
     #[error("unknown time zone {0:?}: expected an IANA name such as UTC or Europe/Berlin")]
     Zone(String),
-    /// A short form that nobody knows.
+    /// The `@` shorthand is unknown.
     #[error(
         "unknown schedule {0:?}: expected @hourly, @daily, @midnight, @weekly, @monthly, @yearly, \
          @annually or an interval such as @every 10s"
     )]
     Short(String),
-    /// The time after `@every` cannot be read.
+    /// The duration after `@every` cannot be parsed.
     #[error(transparent)]
     Time(#[from] UnitError),
-    /// The time after `@every` is no period.
+    /// The duration after `@every` is zero, too long, or not a whole number of seconds.
     #[error("the @every interval must be in whole seconds, between 1s and one year")]
     Period,
     /// The expression is too long.
-    #[error("the cron expression is longer than {} characters", MAX_TEXT)]
+    #[error("the cron expression is longer than {} characters", MAX_EXPRESSION_BYTES)]
     TooLong,
-    /// Not five fields.
+    /// The expression does not have exactly five fields.
     #[error(
         "a cron expression needs five fields (minute, hour, day of month, month, day of week), but \
          {text:?} has {count}"
@@ -407,50 +457,50 @@ pub enum ScheduleError {
     Fields {
         /// The expression.
         text: String,
-        /// How many it has.
+        /// The number of fields in the expression.
         count: usize,
     },
-    /// The fields are not those of cron.
+    /// The cron parser rejected the expression.
     #[error("invalid cron expression {text:?}: {reason}")]
     Cron {
         /// The expression.
         text: String,
-        /// The parser's words.
+        /// The parser's error message.
         reason: String,
     },
-    /// A field holds what other crons know.
+    /// A field uses `L`, `W` or `#`, which only some cron implementations support.
     #[error("invalid {name} {field:?}: L, W and # are not supported; list the days instead")]
     Unsupported {
         /// The text of the field.
         field: String,
-        /// What the field is.
+        /// The name of the field, such as `day of month`.
         name: &'static str,
     },
-    /// A field holds a question mark.
+    /// A field contains a question mark.
     #[error("invalid {name} {field:?}: ? is not supported; use * to match any value")]
     AnyMark {
         /// The text of the field.
         field: String,
-        /// What the field is.
+        /// The name of the field, such as `day of month`.
         name: &'static str,
     },
-    /// A field holds a letter that no field may hold.
+    /// A field contains a character that is not allowed in it.
     #[error("invalid {name} {field:?}: unexpected character {bad:?}")]
     Letter {
         /// The text of the field.
         field: String,
-        /// What the field is.
+        /// The name of the field, such as `day of month`.
         name: &'static str,
-        /// The letter.
+        /// The invalid character.
         bad: char,
     },
-    /// A part of the last field is no day of the week.
+    /// An element of the day-of-week field is invalid.
     #[error(
         "invalid day of week {0:?}: expected 0 to 7 or SUN to SAT, optionally with ranges, lists \
          and steps"
     )]
     Weekday(String),
-    /// The expression never ticks, such as that of 30 February.
+    /// The expression matches no date, for example because it specifies February 30.
     #[error("the schedule never runs: it specifies a date that does not exist in any year")]
     NoSuchDay,
 }

@@ -1,4 +1,4 @@
-//! How running work is asked to stop early.
+//! Provides the signal that asks running operations to stop early.
 
 use std::io;
 use std::sync::Arc;
@@ -9,73 +9,81 @@ use etcdr_schemas::diagnose::carry;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Progress};
 use tokio::sync::watch;
 
-/// Raised by a signal, and checked by blocking work between two chunks.
+/// A shared cancellation flag. A signal handler raises it, and blocking work checks it between
+/// chunks.
 #[derive(Debug, Clone, Default)]
-pub struct StopFlag(Arc<Stopping>);
+pub struct StopFlag(Arc<StopState>);
 
+/// The state shared by all clones of a [`StopFlag`].
 #[derive(Debug, Default)]
-struct Stopping {
+struct StopState {
     raised: AtomicBool,
-    /// Milliseconds that the command gets to end by itself; 0: it is dropped at once.
-    winds_up: AtomicU64,
-    /// Becomes `true` when the work is to end.
-    ends: watch::Sender<bool>,
-    /// SIGHUP was seen so often; a command that listens is not stopped by it.
+    /// The time that the command gets to shut down gracefully, in milliseconds. If 0, the command
+    /// is dropped immediately.
+    grace_millis: AtomicU64,
+    /// A channel whose value becomes `true` when the flag is raised.
+    stop_sender: watch::Sender<bool>,
+    /// The number of SIGHUP signals received. SIGHUP does not stop a command that subscribes to
+    /// this channel.
     hangups: watch::Sender<u64>,
 }
 
 impl StopFlag {
-    /// From now on the work is to end.
+    /// Raises the flag, which asks all work to stop.
     pub fn raise(&self) {
         self.0.raised.store(true, Ordering::Relaxed);
-        self.0.ends.send_replace(true);
+        self.0.stop_sender.send_replace(true);
     }
 
-    /// Whether the work is to end.
+    /// Returns `true` if the flag has been raised.
     #[must_use]
     pub fn is_raised(&self) -> bool {
         self.0.raised.load(Ordering::Relaxed)
     }
 
-    /// Waits until the work is to end. Work that is polled beside this is polled first: it says at
-    /// its beginning how it winds up.
+    /// Waits until the flag is raised. This future yields once first, so that work polled alongside
+    /// it can call [`Self::wind_up`] when it starts.
     pub async fn raised(&self) {
         tokio::task::yield_now().await;
-        // The sender lives as long as the flag.
-        let _ = self.0.ends.subscribe().wait_for(|ends| *ends).await;
+        // This cannot fail, because the sender lives as long as the flag.
+        let _ = self.0.stop_sender.subscribe().wait_for(|is_raised| *is_raised).await;
     }
 
-    /// Announces that the command ends by itself within `grace` of the signal and has a result
-    /// then: it is not dropped at once. The receiver becomes `true` when it should end.
+    /// Requests a grace period in which the command can finish and return a result after the flag
+    /// is raised, instead of being dropped. The returned receiver becomes `true` when the command
+    /// should stop.
     #[must_use]
     pub fn wind_up(&self, grace: Duration) -> watch::Receiver<bool> {
         let millis = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-        // Of several parts that end one after the other, the whole asks for the most.
-        self.0.winds_up.fetch_max(millis, Ordering::Relaxed);
-        self.0.ends.subscribe()
+        // Keep the longest period, because a command whose parts stop in sequence requests enough
+        // time for all of them.
+        self.0.grace_millis.fetch_max(millis, Ordering::Relaxed);
+        self.0.stop_sender.subscribe()
     }
 
-    /// The time that the command wants to end by itself.
+    /// Returns the longest requested grace period, or `None` if none was requested.
     #[must_use]
     pub fn grace(&self) -> Option<Duration> {
-        let millis = self.0.winds_up.load(Ordering::Relaxed);
+        let millis = self.0.grace_millis.load(Ordering::Relaxed);
         (millis > 0).then(|| Duration::from_millis(millis))
     }
 
-    /// From now on SIGHUP is for the command.
+    /// Subscribes to SIGHUP. While the receiver exists, SIGHUP does not stop the command.
     #[must_use]
     pub fn hangups(&self) -> watch::Receiver<u64> {
         self.0.hangups.subscribe()
     }
 
-    /// SIGHUP: `false` when nobody listens and it ends the command.
+    /// Delivers a SIGHUP to the subscribers. Returns `false` if there are none, in which case the
+    /// caller should stop the command.
     #[must_use]
     pub fn hang_up(&self) -> bool {
         self.0.hangups.send_modify(|count| *count += 1);
         self.0.hangups.receiver_count() > 0
     }
 
-    /// Passes items on until the flag is raised; then one error, so that the consumer cleans up.
+    /// Wraps an iterator so that it yields an [`Interrupted`] error once the flag is raised, which
+    /// lets the consumer clean up.
     pub fn guard<I, T>(&self, items: I) -> impl Iterator<Item = io::Result<T>> + use<I, T>
     where
         I: Iterator<Item = io::Result<T>>,
@@ -85,7 +93,7 @@ impl StopFlag {
     }
 }
 
-/// Progress of work that ends when the flag is raised.
+/// A [`Progress`] wrapper that interrupts the work when the stop flag is raised.
 pub(crate) struct Stoppable {
     pub(crate) progress: Arc<dyn Progress>,
     pub(crate) stop: StopFlag,
@@ -109,7 +117,7 @@ impl Progress for Stoppable {
     }
 }
 
-/// The work was stopped before it was done.
+/// The error returned when work is stopped before it completes.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("interrupted")]
 pub struct Interrupted;

@@ -1,4 +1,4 @@
-//! The name and the addresses of this host.
+//! Checks whether a URL refers to this host.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
@@ -15,7 +15,8 @@ pub fn has_url(host_name: &str, url: &str) -> bool {
     }
 }
 
-/// Only local addresses can be bound, unless the system allows binding any address.
+/// Returns `true` if `address` is assigned to this host. Only local addresses can be bound, so this
+/// tries to bind it. Returns `false` on a system that allows binding any address.
 fn has_address(address: IpAddr) -> bool {
     /// An address that is reserved for documentation.
     const UNASSIGNED: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));

@@ -1,4 +1,5 @@
-//! Calls to addresses that a configuration names. Their URLs are secrets: none is in an error.
+//! Sends requests to configured webhook and heartbeat URLs. The URLs are secrets, so errors never
+//! contain them.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -9,27 +10,28 @@ use etcdr_schemas::secrets;
 use reqwest::{Client, RequestBuilder, StatusCode, redirect};
 use tokio::time::{Instant, sleep};
 
-/// Time for one answer.
-const ANSWER_TIME: Duration = Duration::from_secs(10);
-/// Pauses between two tries.
-const PAUSES: Backoff = Backoff { first: Duration::from_secs(2), most: Duration::from_secs(30) };
+/// The timeout for one HTTP request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The backoff between attempts to post a message.
+const RETRY_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(2), most: Duration::from_secs(30) };
 
-/// Why an address did not take what it was sent.
+/// The error returned when a webhook request fails.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// There was no answer. The text names no URL.
+    /// The request received no response. The message does not contain the URL.
     #[error("{0}")]
     Silent(reqwest::Error),
-    /// It answered that it will not.
+    /// The server responded with an unsuccessful status code.
     #[error("the server responded with {0}")]
     Refused(StatusCode),
 }
 
 impl Error {
-    /// Whether another try may do better.
-    fn passes(&self) -> bool {
+    /// Returns `true` if a retry may succeed.
+    fn is_transient(&self) -> bool {
         match self {
-            // A URL that is none stays none.
+            // An invalid URL is a permanent error.
             Self::Silent(error) => !error.is_builder(),
             Self::Refused(StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT) => true,
             Self::Refused(status) => status.is_server_error(),
@@ -43,59 +45,65 @@ impl From<reqwest::Error> for Error {
     }
 }
 
-/// Asks an address once.
+/// Sends a single GET request to `url`.
 ///
 /// # Errors
-/// Why it gave no good answer.
+/// Fails if there is no response or the status code is unsuccessful.
 pub async fn call(url: &str) -> Result<(), Error> {
     secrets::remember(url);
-    let client = client(redirect::Policy::default)?;
-    answered(client.get(url)).await
+    let client = build_client(redirect::Policy::default)?;
+    send_request(client.get(url)).await
 }
 
-/// Posts JSON until it is taken, for `retry_for` at most. Each try has the same `key`, by which the
-/// receiver knows that it is one message.
+/// Posts JSON to `url`, retrying transient failures for at most `retry_for`. Every attempt has the
+/// same `idempotency_key`, so that the receiver can discard duplicates.
 ///
 /// # Errors
-/// Why it was not taken.
+/// Returns the error of the last attempt.
 pub async fn post(
     url: &str,
     json: Bytes,
-    key: &str,
+    idempotency_key: &str,
     retry_for: Duration,
     random: &(dyn Fn() -> u32 + Send + Sync),
 ) -> Result<(), Error> {
     secrets::remember(url);
     let json = match secrets::hide_in_json(&String::from_utf8_lossy(&json)) {
-        Cow::Owned(clean) => Bytes::from(clean),
+        Cow::Owned(redacted) => Bytes::from(redacted),
         Cow::Borrowed(_) => json.clone(),
     };
-    // To follow a redirection would turn the message into a question, which is answered and not
-    // taken.
-    let client = client(redirect::Policy::none)?;
-    let end = Instant::now() + retry_for;
-    let mut failed = 0;
+
+    // Do not follow redirects. They would turn the POST into a GET, which succeeds without
+    // delivering the message.
+    let client = build_client(redirect::Policy::none)?;
+    let deadline = Instant::now() + retry_for;
+    let mut failures = 0;
+
     loop {
         let request = client.post(url).header("content-type", "application/json");
-        let request = request.header("idempotency-key", key).body(json.clone());
-        let Err(error) = answered(request).await else { return Ok(()) };
-        failed += 1;
-        let pause = PAUSES.pause(failed, random()).max(Duration::from_millis(100));
-        if !error.passes() || Instant::now() + pause >= end {
+        let request = request.header("idempotency-key", idempotency_key).body(json.clone());
+        let Err(error) = send_request(request).await else { return Ok(()) };
+
+        failures += 1;
+        let delay = RETRY_BACKOFF.pause(failures, random()).max(Duration::from_millis(100));
+        if !error.is_transient() || Instant::now() + delay >= deadline {
             return Err(error);
         }
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
+/// Builds an HTTP client with the given redirect policy.
+///
 /// The default client cannot be built on a system without CA certificates. The fallback trusts no
 /// CA: `http://` works, and `https://` fails in the handshake.
-fn client(redirect: fn() -> redirect::Policy) -> Result<Client, Error> {
-    let builder = || Client::builder().timeout(ANSWER_TIME).redirect(redirect());
+fn build_client(redirect: fn() -> redirect::Policy) -> Result<Client, Error> {
+    let builder = || Client::builder().timeout(REQUEST_TIMEOUT).redirect(redirect());
     Ok(builder().build().or_else(|_| builder().tls_certs_only([]).build())?)
 }
 
-async fn answered(request: RequestBuilder) -> Result<(), Error> {
+/// Sends `request`, and fails unless the response has a success status.
+async fn send_request(request: RequestBuilder) -> Result<(), Error> {
     let status = request.send().await?.status();
     if status.is_success() { Ok(()) } else { Err(Error::Refused(status)) }
 }

@@ -1,126 +1,148 @@
-//! Computes ticks by local time, through changes of daylight saving time.
+//! Computes the ticks of a cron expression in local time, handling daylight saving time.
 //!
-//! A schedule that names its hours (`30 2 * * *`) means a time of day: when that time does not
-//! exist (the clock jumps over it) it ticks once at the first moment after the gap, and when it
-//! exists twice it ticks the first time only. A schedule for every hour (`*`) means real time: it
-//! ticks at every moment whose clock matches, in both of two equal hours and in none that does not
-//! exist.
+//! A schedule with specific hours (`30 2 * * *`) refers to a time of day. If the clock skips that
+//! time, the schedule ticks once at the end of the gap. If the time occurs twice, the schedule
+//! ticks only on the first occurrence.
+//!
+//! A schedule for every hour (`*`) follows elapsed time instead. It ticks whenever the local clock
+//! matches: in both occurrences of a repeated hour, and not at all in a skipped hour.
 
 use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, Utc};
 use etcdr_schemas::units::{Shown, Zone};
 
-use super::{Fields, ScheduleError};
+use super::{CronFields, ScheduleError};
 
-/// Days that are searched for the next tick: nine years, since 29 February may be eight years
-/// away.
-const MAX_DAYS: usize = 9 * 366;
+/// The number of days to search for a tick. Nine years suffice, because the next February 29 can be
+/// eight years away.
+const MAX_SEARCHED_DAYS: usize = 9 * 366;
 
+/// The hour set in which all 24 bits are set.
 const EVERY_HOUR: u64 = (1 << 24) - 1;
 
-/// Five fields in a time zone.
+/// A five-field cron expression in a time zone.
 #[derive(Debug, Clone)]
 pub(super) struct Calendar {
-    fields: Fields,
+    fields: CronFields,
     zone: Zone,
 }
 
 impl Calendar {
-    /// Refuses what never ticks, such as 30 February.
-    pub(super) fn new(fields: Fields, zone: Zone) -> Result<Self, ScheduleError> {
+    /// Creates a calendar, rejecting expressions that never match, such as February 30.
+    pub(super) fn new(fields: CronFields, zone: Zone) -> Result<Self, ScheduleError> {
         let calendar = Self { fields, zone };
-        // Four years hold every day that there can be.
-        let all = NaiveDate::from_ymd_opt(2024, 1, 1).into_iter().flat_map(|date| date.iter_days());
-        if all.take(4 * 366).any(|date| calendar.has(date)) {
+        // Four years contain every possible date.
+        let dates =
+            NaiveDate::from_ymd_opt(2024, 1, 1).into_iter().flat_map(|date| date.iter_days());
+        if dates.take(4 * 366).any(|date| calendar.matches_date(date)) {
             Ok(calendar)
         } else {
             Err(ScheduleError::NoSuchDay)
         }
     }
 
+    /// Returns the first tick that is later than `after`.
     pub(super) fn next_after(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let today = self.zone.local(after).date_naive();
-        let mut dates = today.pred_opt()?.iter_days().take(MAX_DAYS);
-        let of = |date: NaiveDate| {
-            let passes = self.passes();
-            passes
+        let mut dates = today.pred_opt()?.iter_days().take(MAX_SEARCHED_DAYS);
+        let first_tick_on = |date: NaiveDate| {
+            self.occurrences()
                 .iter()
-                .filter_map(|pass| self.ticks(date, *pass).find(|tick| *tick > after))
+                .filter_map(|occurrence| {
+                    self.ticks_on(date, *occurrence).find(|tick| *tick > after)
+                })
                 .min()
         };
+
         while let Some(date) = dates.next() {
-            if let Some(tick) = of(date) {
-                // Where the clock goes back over midnight, the day after may begin before this one
-                // is over.
-                return dates.next().and_then(of).into_iter().chain([tick]).min();
+            if let Some(tick) = first_tick_on(date) {
+                // If the clock is set back across midnight, the next day can start before this one
+                // ends.
+                return dates.next().and_then(first_tick_on).into_iter().chain([tick]).min();
             }
         }
         None
     }
 
+    /// Returns the last tick that is not later than `now`.
     pub(super) fn last_at_or_before(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let today = self.zone.local(now).date_naive();
         let mut date = today.succ_opt()?;
-        let of = |date: NaiveDate| {
-            let all = self.passes().iter().flat_map(|pass| self.ticks(date, *pass));
-            all.filter(|tick| *tick <= now).max()
+        let last_tick_on = |date: NaiveDate| {
+            let ticks =
+                self.occurrences().iter().flat_map(|occurrence| self.ticks_on(date, *occurrence));
+            ticks.filter(|tick| *tick <= now).max()
         };
-        for _ in 0..MAX_DAYS {
-            let found = of(date);
+
+        for _ in 0..MAX_SEARCHED_DAYS {
+            let last_tick = last_tick_on(date);
             date = date.pred_opt()?;
-            if let Some(tick) = found {
-                return of(date).into_iter().chain([tick]).max();
+            if let Some(tick) = last_tick {
+                return last_tick_on(date).into_iter().chain([tick]).max();
             }
         }
         None
     }
 
-    /// Whether the fields name this day.
-    fn has(&self, date: NaiveDate) -> bool {
+    /// Returns `true` if `date` matches the day, month and weekday fields.
+    fn matches_date(&self, date: NaiveDate) -> bool {
         let fields = &self.fields;
         let in_set = |set: u64, number: u32| set & (1 << number) != 0;
-        let day = in_set(fields.days, date.day());
-        let weekday = in_set(fields.weekdays, date.weekday().num_days_from_sunday());
-        let days = if fields.either_day { day || weekday } else { day && weekday };
-        days && in_set(fields.months, date.month())
+        let matches_day = in_set(fields.days, date.day());
+        let matches_weekday = in_set(fields.weekdays, date.weekday().num_days_from_sunday());
+
+        let matches_day_fields = if fields.matches_either_day {
+            matches_day || matches_weekday
+        } else {
+            matches_day && matches_weekday
+        };
+        matches_day_fields && in_set(fields.months, date.month())
     }
 
-    /// How the times of a day become moments.
-    const fn passes(&self) -> &'static [Pass] {
+    /// Returns the occurrences of a local time at which this schedule ticks.
+    const fn occurrences(&self) -> &'static [Occurrence] {
         if self.fields.hours == EVERY_HOUR {
-            &[Pass::First, Pass::Second]
+            &[Occurrence::First, Occurrence::Second]
         } else {
-            &[Pass::Shifted]
+            &[Occurrence::FirstOrAfterGap]
         }
     }
 
-    /// The ticks of one pass whose clock shows this date, in order; a few may be equal.
-    fn ticks(&self, date: NaiveDate, pass: Pass) -> impl Iterator<Item = DateTime<Utc>> {
-        let Fields { minutes, hours, .. } = self.fields;
-        let hours = if self.has(date) { hours } else { 0 };
+    /// Returns the ticks on a local date for one kind of occurrence, in order. The times within a
+    /// skipped hour may yield the same tick.
+    fn ticks_on(
+        &self,
+        date: NaiveDate,
+        occurrence: Occurrence,
+    ) -> impl Iterator<Item = DateTime<Utc>> {
+        let CronFields { minutes, hours, .. } = self.fields;
+        let hours = if self.matches_date(date) { hours } else { 0 };
         let hours = (0..24).filter(move |hour| hours & (1 << hour) != 0);
         let times = hours.flat_map(move |hour| {
             let minutes = (0..60).filter(move |minute| minutes & (1 << minute) != 0);
             minutes.filter_map(move |minute| date.and_hms_opt(hour, minute, 0))
         });
-        times.filter_map(move |time| moment(&self.zone, time, pass))
+        times.filter_map(move |time| to_utc(&self.zone, time, occurrence))
     }
 }
 
+/// A rule for converting a local time to UTC when the clock skips or repeats that time.
 #[derive(Clone, Copy)]
-enum Pass {
-    /// The only or first moment with that clock.
+enum Occurrence {
+    /// The first or only occurrence of the local time. A skipped time has none.
     First,
-    /// The only or first moment with that clock, or the end of the gap that the clock is in.
-    Shifted,
-    /// The second moment with that clock.
+    /// The first or only occurrence of the local time, or the end of the gap if the time is
+    /// skipped.
+    FirstOrAfterGap,
+    /// The second occurrence of a repeated local time.
     Second,
 }
 
-fn moment(zone: &Zone, time: NaiveDateTime, pass: Pass) -> Option<DateTime<Utc>> {
-    match (zone.moments(time)?, pass) {
-        (Shown::Twice(_, second), Pass::Second) => Some(second),
-        (_, Pass::Second) | (Shown::Never(_), Pass::First) => None,
-        (Shown::Once(one) | Shown::Twice(one, _), _) => Some(one),
-        (Shown::Never(change), Pass::Shifted) => Some(change),
+/// Converts a local time to UTC. Returns `None` if the time has no such occurrence.
+fn to_utc(zone: &Zone, time: NaiveDateTime, occurrence: Occurrence) -> Option<DateTime<Utc>> {
+    match (zone.moments(time)?, occurrence) {
+        (Shown::Twice(_, second), Occurrence::Second) => Some(second),
+        (_, Occurrence::Second) | (Shown::Never(_), Occurrence::First) => None,
+        (Shown::Once(first) | Shown::Twice(first, _), _) => Some(first),
+        (Shown::Never(gap_end), Occurrence::FirstOrAfterGap) => Some(gap_end),
     }
 }
