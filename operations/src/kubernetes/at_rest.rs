@@ -1,8 +1,9 @@
-//! Kubernetes' encryption at rest: whether an API server with a configuration can read a value.
+//! Checks whether an API server can read values that Kubernetes has encrypted at rest.
 //!
-//! One value that it cannot read fails every list of its kind. A name proves little, since most
-//! keys are called `key1`: so values are decrypted where the file has the key. The layouts are
-//! those of k8s.io/apiserver, pkg/storage/value/encrypt.
+//! A single unreadable value makes every list request for its resource fail. Matching key names is
+//! not enough, because most keys are named `key1`, so values are decrypted whenever the
+//! configuration contains the key. The formats follow `pkg/storage/value/encrypt` in
+//! `k8s.io/apiserver`.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -18,61 +19,65 @@ use salsa20::cipher::{KeyIvInit as _, StreamCipher as _};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-/// Largest file, in bytes.
-const MAX_FILE: u64 = 1 << 20;
-/// What an encrypted value begins with.
-const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// The maximum size of an `EncryptionConfiguration` file.
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+/// The prefix of every encrypted value.
+const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
-/// The file of `--encryption-provider-config`. The default is that of an API server without one.
+/// A Kubernetes `EncryptionConfiguration`, as passed to `--encryption-provider-config`. The default
+/// value represents an API server without encryption at rest.
 #[derive(Clone, Default, Deserialize)]
 pub struct EncryptionConfig {
-    resources: Vec<Rule>,
+    resources: Vec<ResourceRule>,
 }
 
+/// The providers that apply to a list of resources.
 #[derive(Clone, Deserialize)]
-struct Rule {
+struct ResourceRule {
     resources: Vec<String>,
     providers: Vec<Provider>,
 }
 
+/// One entry of a provider list. A valid entry sets exactly one field.
 #[derive(Clone, Deserialize)]
 struct Provider {
     identity: Option<IgnoredAny>,
-    aescbc: Option<Keys>,
-    aesgcm: Option<Keys>,
-    secretbox: Option<Keys>,
-    kms: Option<Plugin>,
+    aescbc: Option<KeyList>,
+    aesgcm: Option<KeyList>,
+    secretbox: Option<KeyList>,
+    kms: Option<KmsPlugin>,
 }
 
 #[derive(Clone, Deserialize)]
-struct Keys {
-    keys: Vec<Key>,
+struct KeyList {
+    keys: Vec<NamedKey>,
 }
 
 #[derive(Clone, Deserialize)]
-struct Key {
+struct NamedKey {
     name: String,
+    /// The key in base64.
     secret: String,
 }
 
 #[derive(Clone, Deserialize)]
-struct Plugin {
+struct KmsPlugin {
     name: String,
     #[serde(rename = "apiVersion")]
     version: Option<String>,
 }
 
 impl EncryptionConfig {
-    /// Reads the file.
+    /// Reads an `EncryptionConfiguration` file.
     ///
     /// # Errors
-    /// When it cannot be read, or is no such configuration.
+    /// Fails if the file cannot be read or is not a valid `EncryptionConfiguration`.
     pub fn read(path: &Path) -> io::Result<Self> {
-        Self::parse(&io::read_to_string(File::open(path)?.take(MAX_FILE))?)
+        Self::parse(&io::read_to_string(File::open(path)?.take(MAX_CONFIG_BYTES))?)
     }
 
     pub(crate) fn parse(text: &str) -> io::Result<Self> {
-        // The parser's own message would quote lines with keys.
+        // Discard the parser's message, because it would quote lines that contain secret keys.
         serde_saphyr::from_str(text)
             .map_err(|_| io::Error::other("not a valid EncryptionConfiguration"))
     }
@@ -86,68 +91,85 @@ impl EncryptionConfig {
         })
     }
 
-    /// The value as the API server reads it; `None` where it cannot. A value of a KMS plugin that
-    /// the file names stays encrypted: only the plugin has its key.
+    /// Decrypts the value of an etcd key as the API server would. Returns `None` if the API server
+    /// could not read the value. A value for a configured KMS plugin is returned still encrypted,
+    /// because only the plugin has the key.
     #[must_use]
     pub fn open<'v>(&self, key: &[u8], value: &'v [u8]) -> Option<Cow<'v, [u8]>> {
-        let providers = ObjectKey::parse(key).map(|object| self.providers(&object));
-        // Below a prefix of the user's own, the kind is not known.
-        let all = || self.resources.iter().flat_map(|rule| &rule.providers).collect();
-        let Some(sealed) = value.strip_prefix(ENCRYPTED) else {
+        let providers = ObjectKey::parse(key).map(|object| self.providers_for(&object));
+        let Some(ciphertext) = value.strip_prefix(ENCRYPTED_PREFIX) else {
             let providers = providers.unwrap_or_default();
-            let reads = providers.is_empty() || providers.iter().any(|one| one.identity.is_some());
-            return reads.then_some(Cow::Borrowed(value));
+            let allows_plaintext = providers.is_empty()
+                || providers.iter().any(|provider| provider.identity.is_some());
+            return allows_plaintext.then_some(Cow::Borrowed(value));
         };
-        providers.unwrap_or_else(all).into_iter().find_map(|provider| match &provider.kms {
-            Some(Plugin { name, version }) => {
-                let prefix = format!("kms:{}:{name}:", version.as_deref().unwrap_or("v1"));
-                sealed.starts_with(prefix.as_bytes()).then_some(Cow::Borrowed(value))
+
+        // Under a custom etcd prefix the resource is unknown, so try every provider.
+        let all_providers = || self.resources.iter().flat_map(|rule| &rule.providers).collect();
+        providers.unwrap_or_else(all_providers).into_iter().find_map(|provider| {
+            match &provider.kms {
+                Some(KmsPlugin { name, version }) => {
+                    let prefix = format!("kms:{}:{name}:", version.as_deref().unwrap_or("v1"));
+                    ciphertext.starts_with(prefix.as_bytes()).then_some(Cow::Borrowed(value))
+                }
+                None => provider.decrypt(key, ciphertext).map(Cow::Owned),
             }
-            None => provider.decrypt(key, sealed).map(Cow::Owned),
         })
     }
 
-    /// The metadata of a value, as far as it can be read.
+    /// Returns the Kubernetes metadata of a value, decrypting the value first if possible.
     #[must_use]
     pub fn metadata(&self, key: &[u8], value: &[u8]) -> Metadata {
         Metadata::of(self.open(key, value).as_deref().unwrap_or(value))
     }
 
-    /// Those of the kind's own name; without any, of its group; without any, of all kinds.
-    fn providers(&self, object: &ObjectKey<'_>) -> Vec<&Provider> {
+    /// Returns the providers for an object's resource. Rules that name the resource take precedence
+    /// over a wildcard for its group, which takes precedence over `*.*`.
+    fn providers_for(&self, object: &ObjectKey<'_>) -> Vec<&Provider> {
         let resource = object.resource;
         let group = object.group.or_else(|| ObjectKind::group_of(resource)).unwrap_or_default();
-        let named = |wanted: (&str, &str)| -> Vec<_> {
-            let is_it = |name: &String| name.split_once('.').unwrap_or((name, "")) == wanted;
-            let rules = self.resources.iter().filter(|rule| rule.resources.iter().any(is_it));
+
+        let providers_matching = |pattern: (&str, &str)| -> Vec<_> {
+            let is_match = |name: &String| name.split_once('.').unwrap_or((name, "")) == pattern;
+            let rules = self.resources.iter().filter(|rule| rule.resources.iter().any(is_match));
             rules.flat_map(|rule| &rule.providers).collect()
         };
-        let mut all = [(resource, group), ("*", group), ("*", "*")].into_iter().map(named);
-        all.find(|providers| !providers.is_empty()).unwrap_or_default()
+        let patterns = [(resource, group), ("*", group), ("*", "*")];
+        patterns
+            .into_iter()
+            .map(providers_matching)
+            .find(|providers| !providers.is_empty())
+            .unwrap_or_default()
     }
 }
 
 impl Provider {
-    fn decrypt(&self, etcd_key: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    /// Decrypts a value with this provider's keys. `ciphertext` is the value without its `k8s:enc:`
+    /// prefix.
+    fn decrypt(&self, etcd_key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
         type Decrypt<'a> = &'a dyn Fn(&[u8], &[u8]) -> Option<Vec<u8>>;
-        let with = |provider: &str, keys: Option<&Keys>, decrypt: Decrypt<'_>| {
-            keys?.keys.iter().find_map(|Key { name, secret }| {
-                let sealed = sealed.strip_prefix(format!("{provider}:v1:{name}:").as_bytes())?;
-                let plain = decrypt(&STANDARD.decode(secret.trim()).ok()?, sealed)?;
-                // Another key gives noise.
-                (!matches!(encoding(&plain), Encoding::Unknown { .. })).then_some(plain)
+        let try_keys = |provider: &str, keys: Option<&KeyList>, decrypt: Decrypt<'_>| {
+            keys?.keys.iter().find_map(|NamedKey { name, secret }| {
+                let ciphertext =
+                    ciphertext.strip_prefix(format!("{provider}:v1:{name}:").as_bytes())?;
+                let plaintext = decrypt(&STANDARD.decode(secret.trim()).ok()?, ciphertext)?;
+                // A wrong key produces random bytes, which have no recognizable encoding.
+                (!matches!(encoding(&plaintext), Encoding::Unknown { .. })).then_some(plaintext)
             })
         };
-        with("aescbc", self.aescbc.as_ref(), &aescbc)
+
+        try_keys("aescbc", self.aescbc.as_ref(), &decrypt_aescbc)
             .or_else(|| {
-                with("aesgcm", self.aesgcm.as_ref(), &|key, data| aesgcm(key, data, etcd_key))
+                try_keys("aesgcm", self.aesgcm.as_ref(), &|key, data| {
+                    decrypt_aesgcm(key, data, etcd_key)
+                })
             })
-            .or_else(|| with("secretbox", self.secretbox.as_ref(), &secretbox))
+            .or_else(|| try_keys("secretbox", self.secretbox.as_ref(), &decrypt_secretbox))
     }
 }
 
-/// An IV, and blocks with PKCS #7 padding.
-fn aescbc(secret: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+/// Decrypts an `aescbc` value: an IV, followed by blocks with PKCS #7 padding.
+fn decrypt_aescbc(secret: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
     let algorithm = match secret.len() {
         16 => &cipher::AES_128,
         24 => &cipher::AES_192,
@@ -155,32 +177,37 @@ fn aescbc(secret: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     };
     let key = cipher::UnboundCipherKey::new(algorithm, secret).ok()?;
     let key = cipher::PaddedBlockDecryptingKey::cbc_pkcs7(key).ok()?;
-    let (iv, blocks) = sealed.split_first_chunk::<16>().filter(|(_, blocks)| !blocks.is_empty())?;
+
+    let (iv, blocks) =
+        ciphertext.split_first_chunk::<16>().filter(|(_, blocks)| !blocks.is_empty())?;
     let iv = cipher::DecryptionContext::Iv128(iv.into());
     Some(key.decrypt(&mut blocks.to_vec(), iv).ok()?.to_vec())
 }
 
-/// A nonce, the bytes and a tag, which covers the key in etcd, too.
-fn aesgcm(secret: &[u8], sealed: &[u8], etcd_key: &[u8]) -> Option<Vec<u8>> {
+/// Decrypts an `aesgcm` value: a nonce, the ciphertext, and a tag that also authenticates the etcd
+/// key.
+fn decrypt_aesgcm(secret: &[u8], ciphertext: &[u8], etcd_key: &[u8]) -> Option<Vec<u8>> {
     let algorithm = match secret.len() {
         16 => &aead::AES_128_GCM,
         24 => &aead::AES_192_GCM,
         _ => &aead::AES_256_GCM,
     };
     let key = aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, secret).ok()?);
-    let (nonce, rest) = sealed.split_first_chunk()?;
+
+    let (nonce, rest) = ciphertext.split_first_chunk()?;
     let nonce = aead::Nonce::assume_unique_for_key(*nonce);
     Some(key.open_in_place(nonce, aead::Aad::from(etcd_key), &mut rest.to_vec()).ok()?.to_vec())
 }
 
-/// A nonce, a tag and the bytes. The tag is not checked: the question is whether the key is right.
-fn secretbox(secret: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-    let mut cipher = XSalsa20::new_from_slices(secret, sealed.get(..24)?).ok()?;
-    // The first bytes of the archive are the key of the tag.
+/// Decrypts a `secretbox` value: a nonce, a tag and the ciphertext. The tag is not verified,
+/// because the caller only checks that the key is correct.
+fn decrypt_secretbox(secret: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
+    let mut cipher = XSalsa20::new_from_slices(secret, ciphertext.get(..24)?).ok()?;
+    // Skip the first 32 bytes of the keystream, which form the key for the tag.
     cipher.apply_keystream(&mut [0; 32]);
-    let mut plain = sealed.get(40..)?.to_vec();
-    cipher.apply_keystream(&mut plain);
-    Some(plain)
+    let mut plaintext = ciphertext.get(40..)?.to_vec();
+    cipher.apply_keystream(&mut plaintext);
+    Some(plaintext)
 }
 
 #[cfg(test)]
@@ -188,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_readable_only_by_the_providers_of_its_kind() {
+    fn value_is_readable_only_with_a_provider_for_its_resource() {
         let config: EncryptionConfig = serde_saphyr::from_str(
             "resources:
 - resources: [secrets]
@@ -212,6 +239,7 @@ mod tests {
             ("configmaps", "k8s:enc:kms:v2:vault:x", false),
             ("configmaps", "{}", true),
         ];
+
         for (kind, value, readable) in cases {
             let opened = config.open(format!("/registry/{kind}/a/b").as_bytes(), value.as_bytes());
             assert_eq!(opened.is_some(), readable, "{kind} {value}");

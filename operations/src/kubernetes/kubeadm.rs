@@ -1,5 +1,7 @@
-//! A control-plane host as kubeadm sets it up. etcd and the API server are static pods, whose
-//! manifests name the data directory, the keys and the addresses.
+//! Reads the configuration of a kubeadm control-plane host.
+//!
+//! etcd and the API server run as static pods, whose manifests specify the data directory, the keys
+//! and the addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,19 +20,19 @@ pub use static_pod::StaticPod;
 
 /// kubeadm's directory of static pod manifests.
 pub const MANIFESTS: &str = "/etc/kubernetes/manifests";
-/// The file name of etcd's manifest.
+/// The file name of etcd's static pod manifest.
 pub const ETCD: &str = "etcd.yaml";
-/// The file name of the API server's manifest.
+/// The file name of the API server's static pod manifest.
 pub const API_SERVER: &str = "kube-apiserver.yaml";
 
 /// The configuration of a control-plane host, according to its static pod manifests.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// The manifest of etcd.
+    /// The static pod manifest of etcd.
     pub etcd: StaticPod,
-    /// The manifest of the API server, if this host has one.
+    /// The static pod manifest of the API server, if this host has one.
     pub api_server: Option<StaticPod>,
-    /// The name of the member.
+    /// The name of the etcd member.
     pub name: String,
     /// The data directory, as a path on the host.
     pub data_dir: PathBuf,
@@ -41,47 +43,49 @@ pub struct Host {
 }
 
 impl Host {
-    /// Reads each manifest from the first of `folders` that has it. Returns `None` if there is no
-    /// manifest for etcd.
+    /// Reads each static pod manifest from the first of `directories` that contains it. Returns
+    /// `None` if there is no manifest for etcd.
     ///
     /// # Errors
-    /// Fails if a manifest cannot be read, and with [`io::ErrorKind::InvalidData`] if it does not
-    /// show where etcd keeps its data.
-    pub fn read(folders: &[&Path]) -> io::Result<Option<Self>> {
-        let read = |name: &str| {
-            let mut found = folders.iter().map(|folder| StaticPod::read(&folder.join(name)));
-            found.find_map(Result::transpose).transpose()
+    /// Fails if a manifest cannot be read, and with [`io::ErrorKind::InvalidData`] if etcd's data
+    /// directory cannot be determined from it.
+    pub fn read(directories: &[&Path]) -> io::Result<Option<Self>> {
+        let read_manifest = |name: &str| {
+            let mut results =
+                directories.iter().map(|directory| StaticPod::read(&directory.join(name)));
+            results.find_map(Result::transpose).transpose()
         };
-        let Some(etcd) = read(ETCD)? else { return Ok(None) };
+        let Some(etcd) = read_manifest(ETCD)? else { return Ok(None) };
 
-        let host = Self::new(etcd, read(API_SERVER)?);
+        let host = Self::new(etcd, read_manifest(API_SERVER)?);
         host.map(Some).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 
-    /// Returns the reason if the manifest of etcd is not supported.
+    /// Creates a host from its static pod manifests. Fails with the reason if etcd's manifest is
+    /// not supported.
     pub(crate) fn new(etcd: StaticPod, api_server: Option<StaticPod>) -> Result<Self, String> {
         if etcd.flag("config-file").is_some() {
             return Err(format!("{ETCD} uses --config-file, which overrides all other flags"));
         }
 
-        let required = |name: &str| match etcd.flag(name) {
+        let required_flag = |name: &str| match etcd.flag(name) {
             Some(value) if !value.contains("$(") => Ok(value.to_owned()),
             _ => Err(format!("{ETCD} has no literal value for --{name}")),
         };
-        let on_host = |path: &Path| {
+        let to_host_path = |path: &Path| {
             let reason = format!("in {ETCD}, {} is not on a hostPath volume", path.display());
             etcd.host_path(path).ok_or(reason)
         };
 
-        let container_dir = PathBuf::from(required("data-dir")?);
-        let data_dir = on_host(&container_dir)?;
+        let container_dir = PathBuf::from(required_flag("data-dir")?);
+        let data_dir = to_host_path(&container_dir)?;
         // The WAL can also be moved by mounting a volume over its default location.
         let wal_dir = etcd.flag("wal-dir").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let wal_dir = on_host(&wal_dir.unwrap_or_else(|| container_dir.join("member/wal")))?;
+        let wal_dir = to_host_path(&wal_dir.unwrap_or_else(|| container_dir.join("member/wal")))?;
 
         Ok(Self {
-            name: required("name")?,
-            peer_urls: required("initial-advertise-peer-urls")?,
+            name: required_flag("name")?,
+            peer_urls: required_flag("initial-advertise-peer-urls")?,
             wal_dir: (wal_dir != data_dir.join("member/wal")).then_some(wal_dir),
             data_dir,
             etcd,
@@ -96,12 +100,12 @@ impl Host {
         urls.collect::<Vec<_>>().join(",")
     }
 
-    /// Returns whether `member` has a peer URL of this host.
+    /// Returns `true` if `member` has one of this host's peer URLs.
     pub(crate) fn is_member(&self, member: &Member) -> bool {
-        self.peer_urls.split(',').any(|own| member.peer_urls.iter().any(|url| url == own))
+        self.peer_urls.split(',').any(|host_url| member.peer_urls.iter().any(|url| url == host_url))
     }
 
-    /// Returns the URL at which other hosts reach this member as clients.
+    /// Returns the client URL at which other hosts can reach this member.
     pub(crate) fn client_url(&self) -> String {
         let advertised = self.etcd.flag("advertise-client-urls");
         let first = advertised.and_then(|urls| urls.split(',').next());
@@ -132,7 +136,7 @@ impl Host {
     pub fn members(&self) -> Vec<Member> {
         let endpoint = self.connect().endpoint;
         let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
-        let member = |pair: &str| {
+        let parse_member = |pair: &str| {
             let (name, url) = pair.split_once('=')?;
             Some(Member {
                 id: MemberId(0),
@@ -143,7 +147,7 @@ impl Host {
             })
         };
         let pairs = self.etcd.flag("initial-cluster").unwrap_or_default();
-        pairs.split(',').filter_map(member).collect()
+        pairs.split(',').filter_map(parse_member).collect()
     }
 
     fn pods(&self) -> impl Iterator<Item = &StaticPod> {
@@ -191,20 +195,24 @@ impl Host {
         missing
     }
 
-    /// Identifies the etcd that holds this data directory or uses this member's addresses.
+    /// Returns a filter that matches the etcd process that uses this data directory or this
+    /// member's addresses.
     pub(crate) fn etcd_process(&self) -> ProcessFilter {
         let flags = ["listen-client-urls", "listen-peer-urls"];
         let urls = flags.iter().filter_map(|flag| self.etcd.flag(flag));
         ProcessFilter {
             program: "etcd".to_owned(),
             open_file: Some(self.data_dir.join("member/snap/db")),
-            listen_addresses: urls.flat_map(|list| list.split(',')).filter_map(address).collect(),
+            listen_addresses: urls
+                .flat_map(|list| list.split(','))
+                .filter_map(parse_listen_address)
+                .collect(),
             arguments: Some(self.etcd.arguments()).filter(|arguments| !arguments.is_empty()),
         }
     }
 
-    /// Identifies this host's API server. One that is shutting down no longer listens, so it is
-    /// also recognized by its arguments.
+    /// Returns a filter that matches this host's API server process. The filter also matches the
+    /// arguments, because an API server that is shutting down no longer listens.
     pub(crate) fn api_server_process(&self) -> Option<ProcessFilter> {
         let pod = self.api_server.as_ref()?;
         let ip = pod.flag("bind-address").and_then(|text| text.parse().ok());
@@ -221,7 +229,7 @@ impl Host {
 }
 
 /// Parses one of etcd's listen URLs, whose host is an IP address or `localhost`.
-fn address(url: &str) -> Option<SocketAddr> {
+fn parse_listen_address(url: &str) -> Option<SocketAddr> {
     let (_, address) = url.trim_end_matches('/').split_once("://")?;
     address.replace("localhost", &Ipv4Addr::LOCALHOST.to_string()).parse().ok()
 }
@@ -235,17 +243,19 @@ pub fn unknown_keys(config: Option<&Path>, needed: &[EncryptionKey]) -> Vec<Stri
     unknown.map(|key| format!("{} {} ({} values)", key.provider, key.key, key.values)).collect()
 }
 
-/// Returns whether a file belongs to a CA or to the service account signing key.
+/// Returns `true` if `file` is the certificate or key of a CA, or part of the service account
+/// signing key pair.
 #[must_use]
 pub fn is_authority(file: &Path) -> bool {
     let name = file.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
     name == "sa" || name == "ca" || name.ends_with("-ca")
 }
 
-/// Returns whether a file that a flag names is the same on every host. kubeadm can only regenerate
-/// a host's own certificates.
+/// Returns `true` if `file` must be identical on every control-plane host. kubeadm cannot
+/// regenerate such files, unlike a host's own certificates.
 pub(crate) fn is_shared(file: &Path) -> bool {
-    is_authority(file) || !file.extension().is_some_and(|end| end == "crt" || end == "key")
+    is_authority(file)
+        || !file.extension().is_some_and(|extension| extension == "crt" || extension == "key")
 }
 
 #[cfg(test)]
@@ -266,8 +276,8 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_gives_the_directories_on_the_host_or_is_rejected() {
-        let rows = [
+    fn data_directories_are_mapped_to_the_host_or_the_manifest_is_rejected() {
+        let cases = [
             ("--data-dir=/d", "/d", Ok(("/restored", None))),
             ("--data-dir=/d/e, --wal-dir=/d/w", "/d", Ok(("/restored/e", Some("/restored/w")))),
             ("--data-dir=/d", "/other", Err("not on a hostPath")),
@@ -276,20 +286,22 @@ mod tests {
             ("'--data-dir=/d/$(POD)'", "/d", Err("no literal value for --data-dir")),
             ("--debug", "/d", Err("no literal value for --data-dir")),
         ];
-        for (flags, mount, expected) in rows {
+        for (flags, mount, expected) in cases {
             match (host(flags, mount), expected) {
                 (Ok(host), Ok((data_dir, wal_dir))) => assert_eq!(
                     (host.data_dir, host.wal_dir),
                     (data_dir.into(), wal_dir.map(PathBuf::from))
                 ),
-                (Err(reason), Err(part)) => assert!(reason.contains(part), "{reason}"),
-                (found, _) => panic!("{flags}: {found:?}"),
+                (Err(reason), Err(expected_text)) => {
+                    assert!(reason.contains(expected_text), "{reason}");
+                }
+                (actual, _) => panic!("{flags}: {actual:?}"),
             }
         }
     }
 
     #[test]
-    fn a_host_is_reached_through_the_addresses_and_files_of_its_manifests() {
+    fn connection_details_are_derived_from_the_manifests() {
         let flags = "--data-dir=/d, --trusted-ca-file=/pki/etcd/ca.crt, \
             '--listen-client-urls=https://10.0.0.1:2379,https://127.0.0.1:2379'";
         let api_server = "[--advertise-address=fd00::1, --secure-port=6444, --client-ca-file=/ca]";

@@ -20,7 +20,9 @@ const PROGRAMS: [&str; 4] = ["etcd", "kube-apiserver", "kube-controller-manager"
 /// The manifest of a static pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaticPod {
+    /// The original text of the manifest.
     text: String,
+    /// The parsed manifest.
     document: Value,
     /// The JSON pointer to the main container.
     container: String,
@@ -53,6 +55,7 @@ impl StaticPod {
         Self::parse(str::from_utf8(bytes).ok()?)
     }
 
+    /// Parses a manifest in YAML or JSON. Returns `None` if the text is neither.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let source = text.trim_start_matches('\u{feff}');
         let document: Value =
@@ -60,15 +63,16 @@ impl StaticPod {
         let pointer = main_container(&document);
         let container = document.pointer(&pointer).unwrap_or(&Value::Null);
 
-        let variables: Vec<_> = items(&container["env"])
+        let variables: Vec<_> = array_items(&container["env"])
             .filter_map(|entry| Some((entry["name"].as_str()?, entry["value"].as_str()?)))
             .collect();
-        let words: Vec<_> = command(container).map(|word| expand(word, &variables)).collect();
+        let words: Vec<_> =
+            command(container).map(|word| expand_variables(word, &variables)).collect();
         let from_environment = variables.iter().filter_map(|(name, value)| {
             let flag = name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-");
-            Some((flag, expand(value, &variables)))
+            Some((flag, expand_variables(value, &variables)))
         });
-        let flags = from_environment.chain(flags_in(&words)).collect();
+        let flags = from_environment.chain(parse_flags(&words)).collect();
 
         Some(Self { text: text.to_owned(), document, container: pointer, words, flags })
     }
@@ -79,10 +83,11 @@ impl StaticPod {
         &self.text
     }
 
-    /// Returns the value of a flag, or of its `ETCD_*` variable. The last occurrence applies.
+    /// Returns the value of a flag, or of its `ETCD_*` variable. The last occurrence takes
+    /// precedence.
     #[must_use]
     pub fn flag(&self, name: &str) -> Option<&str> {
-        self.flags.iter().rfind(|(found, _)| found == name).map(|(_, value)| value.as_str())
+        self.flags.iter().rfind(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns the arguments that the container's process is started with.
@@ -95,16 +100,16 @@ impl StaticPod {
         self.document["metadata"]["name"].as_str()
     }
 
-    /// Maps a path in the container to the host. Returns `None` unless it is on a `hostPath`
-    /// volume. A container without any mounts is taken to see the host's file system.
+    /// Maps a path in the container to the host. Returns `None` unless the path is on a `hostPath`
+    /// volume. A container without any mounts is assumed to share the host's file system.
     pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {
         let container = self.document.pointer(&self.container).unwrap_or(&Value::Null);
         let mounts = &container["volumeMounts"];
-        if items(mounts).next().is_none() {
+        if array_items(mounts).next().is_none() {
             return path.is_absolute().then(|| path.to_owned());
         }
 
-        let containing = items(mounts).filter_map(|mount| {
+        let containing = array_items(mounts).filter_map(|mount| {
             Some((mount, path.strip_prefix(mount["mountPath"].as_str()?).ok()?))
         });
         let (mount, rest) = containing.min_by_key(|(_, rest)| rest.components().count())?;
@@ -119,16 +124,17 @@ impl StaticPod {
         Some(mounted.join(rest).components().collect())
     }
 
-    /// Returns the host's path for the value of a flag.
+    /// Returns the path in a flag's value, mapped to the host.
     pub(crate) fn path_flag(&self, name: &str) -> Option<PathBuf> {
         self.host_path(Path::new(self.flag(name)?))
     }
 
-    /// Returns the host's paths of the keys, certificates and configuration files in the flags.
+    /// Returns the host paths of the keys, certificates and configuration files that the flags
+    /// name.
     pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let is_file = |name: &str| {
-            let endings = ["file", "config", "certificate", "key"];
-            endings.iter().any(|ending| name.ends_with(ending)) && !name.contains("log")
+            let suffixes = ["file", "config", "certificate", "key"];
+            suffixes.iter().any(|suffix| name.ends_with(suffix)) && !name.contains("log")
         };
         let files = self.flags.iter().filter(move |(name, _)| is_file(name));
         files.filter_map(|(_, value)| self.host_path(Path::new(value)))
@@ -143,60 +149,66 @@ impl StaticPod {
     }
 
     fn volumes(&self) -> impl Iterator<Item = &Value> {
-        items(&self.document["spec"]["volumes"])
+        array_items(&self.document["spec"]["volumes"])
     }
 
-    /// Returns this manifest with a flag set to `new`. A new flag is placed after the flag `after`.
-    /// Returns `None` if the manifest has neither.
+    /// Returns a copy of this manifest with the flag `name` set to `new_value`. A new flag is
+    /// placed after the flag `after`. Returns `None` if the manifest has neither flag.
     ///
     /// Comments and layout are preserved if the manifest has one flag per line, as kubeadm writes
     /// it. Any other manifest is rewritten as JSON.
     #[must_use]
-    pub fn with_flag(&self, name: &str, new: &str, after: &str) -> Option<Self> {
+    pub fn with_flag(&self, name: &str, new_value: &str, after: &str) -> Option<Self> {
         let anchor = [name, after].into_iter().find(|flag| self.flag(flag).is_some())?;
         let mut document = self.document.clone();
-        set_flag(document.pointer_mut(&self.container)?, name, new, after)?;
+        set_flag(document.pointer_mut(&self.container)?, name, new_value, after)?;
 
-        Self::parse(&edit_lines(&self.text, name, new, anchor))
+        Self::parse(&edit_lines(&self.text, name, new_value, anchor))
             .filter(|edited| edited.document == document)
             .or_else(|| Self::parse(&serde_json::to_string_pretty(&document).ok()?))
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+/// Returns the elements of a JSON array, or nothing if `list` is not an array.
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Returns the JSON pointer to the control-plane container, ignoring sidecars.
 fn main_container(document: &Value) -> String {
-    // A bare list of arguments stands for its container.
+    // A bare list of arguments is treated as the container itself.
     if document.is_array() {
         return String::new();
     }
 
-    let containers = || items(&document["spec"]["containers"]);
+    let containers = || array_items(&document["spec"]["containers"]);
     let is_program = |word: &str| PROGRAMS.contains(&word.rsplit('/').next().unwrap_or(word));
     let index = containers()
         .position(|container| container["name"].as_str().is_some_and(is_program))
-        .or_else(|| containers().position(|found| command(found).next().is_some_and(is_program)));
+        .or_else(|| {
+            containers().position(|container| command(container).next().is_some_and(is_program))
+        });
     format!("/spec/containers/{}", index.unwrap_or(0))
 }
 
+/// Returns a container's command, followed by its arguments.
 fn command(container: &Value) -> impl Iterator<Item = &str> {
     let lists = [container, &container["command"], &container["args"]];
-    lists.into_iter().flat_map(items).filter_map(Value::as_str)
+    lists.into_iter().flat_map(array_items).filter_map(Value::as_str)
 }
 
-/// Replaces `$(NAME)` as the kubelet does. Unknown variables stay as they are.
-fn expand(word: &str, variables: &[(&str, &str)]) -> String {
+/// Replaces `$(NAME)` references as the kubelet does. Unknown variables are left unchanged.
+fn expand_variables(word: &str, variables: &[(&str, &str)]) -> String {
     let mut parts = word.split("$(");
     let mut expanded = parts.next().unwrap_or_default().to_owned();
 
     for part in parts {
-        let known = part.split_once(')').and_then(|(name, rest)| {
-            Some([variables.iter().rfind(|(found, _)| *found == name)?.1, rest])
+        let replacement = part.split_once(')').and_then(|(name, rest)| {
+            Some([variables.iter().rfind(|(variable, _)| *variable == name)?.1, rest])
         });
-        expanded.extend(known.filter(|_| expanded.len() < MAX_WORD_BYTES).unwrap_or(["$(", part]));
+        expanded.extend(
+            replacement.filter(|_| expanded.len() < MAX_WORD_BYTES).unwrap_or(["$(", part]),
+        );
     }
     expanded
 }
@@ -207,7 +219,8 @@ fn split_flag(word: &str) -> Option<(&str, Option<&str>)> {
     Some(flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))))
 }
 
-fn flags_in(words: &[String]) -> impl Iterator<Item = (String, String)> {
+/// Returns the name and value of each flag in a command line. A flag without a value is `true`.
+fn parse_flags(words: &[String]) -> impl Iterator<Item = (String, String)> {
     words.iter().enumerate().filter_map(|(index, word)| {
         let (name, value) = split_flag(word)?;
         let next = words.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
@@ -215,13 +228,13 @@ fn flags_in(words: &[String]) -> impl Iterator<Item = (String, String)> {
     })
 }
 
-/// Sets a flag wherever the container defines it. etcd exits if a flag is set twice, in its
+/// Sets a flag wherever the container defines it. etcd exits if a flag is set both in its
 /// environment and on its command line.
-fn set_flag(container: &mut Value, name: &str, new: &str, after: &str) -> Option<()> {
+fn set_flag(container: &mut Value, name: &str, new_value: &str, after: &str) -> Option<()> {
     let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
     let mut entries = container.get_mut("env").and_then(Value::as_array_mut).into_iter().flatten();
     if let Some(entry) = entries.find(|entry| entry["name"] == *variable) {
-        *entry = serde_json::json!({"name": variable, "value": new});
+        *entry = serde_json::json!({"name": variable, "value": new_value});
         return Some(());
     }
 
@@ -234,45 +247,47 @@ fn set_flag(container: &mut Value, name: &str, new: &str, after: &str) -> Option
             .filter_map(|(_, list)| list.as_array_mut())
             .collect(),
     };
-    let word = Value::from(format!("--{name}={new}"));
+    let word = Value::from(format!("--{name}={new_value}"));
 
     let mut is_set = false;
     for words in &mut lists {
-        for range in occurrences(words, name).into_iter().rev() {
+        for range in flag_occurrences(words, name).into_iter().rev() {
             words.splice(range, [word.clone()]);
             is_set = true;
         }
     }
     if !is_set {
-        let index = lists.iter().position(|words| !occurrences(words, after).is_empty());
+        let index = lists.iter().position(|words| !flag_occurrences(words, after).is_empty());
         let words = lists.get_mut(index.unwrap_or(0))?;
-        let position = occurrences(words, after).last().map_or(words.len(), |range| range.end);
+        let position = flag_occurrences(words, after).last().map_or(words.len(), |range| range.end);
         words.insert(position, word);
     }
     Some(())
 }
 
-/// Returns the words that make up each occurrence of a flag.
-fn occurrences(words: &[Value], name: &str) -> Vec<Range<usize>> {
+/// Returns the range of words that each occurrence of a flag occupies.
+fn flag_occurrences(words: &[Value], name: &str) -> Vec<Range<usize>> {
     let word = |index: usize| words.get(index).and_then(Value::as_str);
     let occurrence = |index: usize| {
-        let (_, value) = split_flag(word(index)?).filter(|(found, _)| *found == name)?;
-        let takes_next = value.is_none() && word(index + 1).is_some_and(|w| !w.starts_with('-'));
+        let (_, value) = split_flag(word(index)?).filter(|(flag, _)| *flag == name)?;
+        let takes_next =
+            value.is_none() && word(index + 1).is_some_and(|next| !next.starts_with('-'));
         Some(index..index + 1 + usize::from(takes_next))
     };
     (0..words.len()).filter_map(occurrence).collect()
 }
 
-/// Changes the line of the flag `anchor`, or adds a line after it if `name` is another flag.
-fn edit_lines(text: &str, name: &str, new: &str, anchor: &str) -> String {
+/// Sets a flag by editing the manifest's text. Replaces the value on the line of the flag `anchor`,
+/// or adds a line after it if `name` is a different flag.
+fn edit_lines(text: &str, name: &str, new_value: &str, anchor: &str) -> String {
     let mut edited = String::new();
     for line in text.split_inclusive('\n') {
         let mut line = line.to_owned();
         match value_range(&line, anchor) {
-            Some(range) if anchor == name => line.replace_range(range, new),
+            Some(range) if anchor == name => line.replace_range(range, new_value),
             Some(_) => {
                 let indent = " ".repeat(line.len() - line.trim_start().len());
-                line = format!("{line}{indent}- --{name}={new}\n");
+                line = format!("{line}{indent}- --{name}={new_value}\n");
             }
             None => {}
         }
@@ -306,15 +321,15 @@ mod tests {
         - --log-file=/var/log/a\n    image: etcd\n";
 
     #[test]
-    fn editing_a_manifest_of_kubeadm_changes_one_line() {
+    fn editing_a_kubeadm_manifest_changes_only_one_line() {
         let pod = StaticPod::parse(KUBEADM).unwrap();
-        let rows = [
+        let cases = [
             ("name", "cp2", "    - --name=cp2 # the host\n"),
             ("data-dir", "/d", "    - \"--data-dir=/d\"\n"),
             ("initial-cluster", "a=b,c=d", "    - --initial-cluster=a=b,c=d\n"),
             ("initial-cluster-state", "existing", "    - --initial-cluster-state=existing\n"),
         ];
-        for (name, value, line) in rows {
+        for (name, value, line) in cases {
             let edited = pod.with_flag(name, value, "initial-cluster").unwrap();
             assert_eq!(edited.flag(name), Some(value));
 
@@ -378,7 +393,7 @@ mod tests {
               - {name: memory, emptyDir: {}}",
         );
         let pod = pod.unwrap();
-        let rows = [
+        let cases = [
             ("/var/lib/etcd", Some("/restored")),
             ("/var/lib/etcd/default", Some("/restored/default")),
             ("/var/lib/etcd/member/wal", Some("/ssd/wal")),
@@ -387,9 +402,9 @@ mod tests {
             ("/tmp/etcd", None),
             ("default.etcd", None),
         ];
-        for (path, expected) in rows {
-            let found = pod.host_path(Path::new(path));
-            assert_eq!(found.as_deref().and_then(Path::to_str), expected, "{path}");
+        for (path, expected) in cases {
+            let host_path = pod.host_path(Path::new(path));
+            assert_eq!(host_path.as_deref().and_then(Path::to_str), expected, "{path}");
         }
 
         let required: Vec<_> = pod.required_host_paths().collect();
