@@ -1,7 +1,7 @@
 //! Opens a repository from a configuration, and decides whether to trust it.
 //!
 //! [`settings`] turns the configuration into connections, repositories and keys. [`state`] stores
-//! what this host has seen of a repository, and [`trust`] compares the repository with that state.
+//! this host's local state for a repository, and [`trust`] compares the repository with that state.
 //! [`alias`], [`key_pairs`] and [`write_condition`] detect misconfigured storage and keys.
 
 pub mod alias;

@@ -1,9 +1,11 @@
-//! Whether two repositories of a configuration are one, reached by two URLs, by a link, or by two
-//! mounts: whoever deletes from the second one would delete from the first.
+//! Detects two configured repositories that are actually the same storage location.
 //!
-//! Repositories with two ids are two. With one id, they are one place, or one was made from the
-//! other byte by byte: by `cp -a`, or by a bucket that is replicated. A small object tells. It is
-//! written into one, and looked for in the other.
+//! One location can be reachable through two URLs, a symlink or two mounts. Deleting from the
+//! second repository would then also delete from the first.
+//!
+//! Repositories with different IDs are distinct. Repositories with the same ID are either the same
+//! location, or one is a byte-for-byte copy of the other, made by `cp -a` or bucket replication. To
+//! distinguish these cases, a small test object is written to one and looked up in the other.
 
 use std::iter::once;
 use std::time::Duration;
@@ -17,117 +19,129 @@ use tokio::time::sleep;
 use crate::setup::settings::{Error, Settings};
 use crate::setup::write_condition::{self, By};
 
-/// What another repository is to one.
+/// The relationship between the storage locations of two repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Relation {
-    /// Another place.
+    /// The repositories are independent.
     Distinct,
-    /// Another place with the same id: one was copied from the other as a whole.
+    /// The repositories have the same ID but different locations, so one is a complete copy of the
+    /// other.
     Replica,
-    /// The same place.
+    /// The repositories are the same location.
     Same,
-    /// Nobody can say, for this reason.
+    /// The relationship could not be determined, for the given reason.
     Unknown(String),
 }
 
-/// For how long another repository is tried.
-const PATIENCE: Span = Span::seconds(5);
+/// The time for which failed requests to the other repository are retried.
+const RETRY_TIMEOUT: Span = Span::seconds(5);
 
-/// Pauses before the object is looked for in the other repository. Two that are replicated in both
-/// directions are one for whoever deletes, and it gets there a little later.
-const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(6)];
+/// The delays before each lookup of the test object. With two-way replication, deletions propagate
+/// too, so the repositories count as the same even though the object arrives late.
+const PROBE_DELAYS: [Duration; 3] =
+    [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(6)];
 
-/// Most folders above a repository that are looked into.
-const MAX_DEPTH: usize = 16;
+/// The maximum number of parent directories to search for an enclosing repository.
+const MAX_ANCESTORS: usize = 16;
 
-/// Opens the repository that is worked on, for whoever deletes from it or changes its keys.
+/// Opens the selected repository for an operation that deletes from it or changes its keys.
 ///
 /// # Errors
-/// Those of opening it; [`Error::OneRepository`] and [`Error::MaybeOneRepository`] for a further
-/// repository that is another one of the configuration, or may be.
+/// Fails if the repository cannot be opened. For a secondary repository, returns
+/// [`Error::OneRepository`] if it is an alias of another configured repository, and
+/// [`Error::MaybeOneRepository`] if that cannot be ruled out.
 pub async fn open_distinct(
     settings: &Settings,
-    by: By<'_>,
+    writer: By<'_>,
     now: DateTime<Utc>,
 ) -> Result<Repository, Error> {
     let repository = settings.open().await?;
-    let own = &settings.config.repository;
-    if !own.is_copy() {
+    let config = &settings.config.repository;
+    if !config.is_copy() {
         return Ok(repository);
     }
-    for one in settings.config.copies() {
-        let (name, other) = (own.name.clone(), one.name.clone());
-        match relation(settings, &repository, &other, by, now).await {
+
+    for other_config in settings.config.copies() {
+        let name = config.name.clone();
+        let other = other_config.name.clone();
+        match relation(settings, &repository, &other, writer, now).await {
             Relation::Distinct | Relation::Replica => {}
             Relation::Same => return Err(Error::OneRepository { name, other }),
-            Relation::Unknown(why) => return Err(Error::MaybeOneRepository { name, other, why }),
+            Relation::Unknown(reason) => {
+                return Err(Error::MaybeOneRepository { name, other, why: reason });
+            }
         }
     }
     Ok(repository)
 }
 
-/// Opens a further repository for copies from the one that is worked on, and signs there with the
-/// same key what is noted of them.
+/// Opens the secondary repository `name` as the target of a copy. Records written to it are signed
+/// with the selected repository's signing key.
 ///
 /// # Errors
-/// Those of opening it; [`Error::OneRepository`] where it is that one, or one that comes before it
-/// in the configuration.
+/// Fails if the repository cannot be opened. Returns [`Error::OneRepository`] if it is an alias of
+/// the selected repository, or of one that precedes it in the configuration.
 pub async fn open_target(
     settings: &Settings,
     name: &str,
-    by: By<'_>,
+    writer: By<'_>,
     now: DateTime<Utc>,
 ) -> Result<Repository, Error> {
     let repository = settings.at(name)?.open().await?.with_signer(settings.signing_key()?);
     for other in before(settings, name) {
-        if relation(settings, &repository, other, by, now).await == Relation::Same {
-            let (name, other) = (name.to_owned(), other.to_owned());
-            return Err(Error::OneRepository { name, other });
+        if relation(settings, &repository, other, writer, now).await == Relation::Same {
+            return Err(Error::OneRepository { name: name.to_owned(), other: other.to_owned() });
         }
     }
     Ok(repository)
 }
 
-/// The repositories that come before one in the configuration.
+/// Returns the names of the selected repository and of the secondary repositories that precede
+/// `name` in the configuration.
 pub fn before<'a>(settings: &'a Settings, name: &'a str) -> impl Iterator<Item = &'a str> {
-    let further = settings.config.copies().map(|one| one.name.as_str());
-    once(settings.config.repository.called()).chain(further.take_while(move |one| *one != name))
+    let secondaries = settings.config.copies().map(|secondary| secondary.name.as_str());
+    once(settings.config.repository.called())
+        .chain(secondaries.take_while(move |other| *other != name))
 }
 
-/// What another repository of the configuration is to this one.
+/// Opens the configured repository named `other`, and determines its relationship to `repository`.
 pub async fn relation(
     settings: &Settings,
     repository: &Repository,
     other: &str,
-    by: By<'_>,
+    writer: By<'_>,
     now: DateTime<Utc>,
 ) -> Relation {
-    let mut there = match settings.at(other) {
-        Ok(there) => there,
+    let mut other_settings = match settings.at(other) {
+        Ok(other_settings) => other_settings,
         Err(error) => return Relation::Unknown(error.to_string()),
     };
-    there.config.repository.retry_for = PATIENCE;
+    other_settings.config.repository.retry_for = RETRY_TIMEOUT;
+
     let cluster = &settings.config.cluster;
-    match there.open().await {
-        Ok(other) => compare(repository, &other, cluster, by, now).await,
-        Err(error) if is_elsewhere(repository, &there, &error, now).await => Relation::Distinct,
+    match other_settings.open().await {
+        Ok(other) => compare(repository, &other, cluster, writer, now).await,
+        Err(error) if is_known_distinct(repository, &other_settings, &error, now).await => {
+            Relation::Distinct
+        }
         Err(error) => Relation::Unknown(error.to_string()),
     }
 }
 
-/// What another repository is to this one, into which a small object is written where both have one
-/// id.
+/// Determines the relationship between two open repositories. If their IDs are equal, this writes a
+/// test object to `repository`.
 pub async fn compare(
     repository: &Repository,
     other: &Repository,
     cluster: &ClusterName,
-    by: By<'_>,
+    writer: By<'_>,
     now: DateTime<Utc>,
 ) -> Relation {
     if repository.info().repository_id != other.info().repository_id {
         return Relation::Distinct;
     }
-    match is_seen(repository, other, cluster, by, now).await {
+
+    match is_write_visible(repository, other, cluster, writer, now).await {
         Ok(true) => Relation::Same,
         Ok(false) => Relation::Replica,
         Err(error) => Relation::Unknown(format!(
@@ -136,63 +150,73 @@ pub async fn compare(
     }
 }
 
-/// Whether what is written into one repository is in the other.
-async fn is_seen(
+/// Writes a test lock to `repository`, and returns `true` if the lock appears in `other`.
+async fn is_write_visible(
     repository: &Repository,
     other: &Repository,
     cluster: &ClusterName,
-    by: By<'_>,
+    writer: By<'_>,
     now: DateTime<Utc>,
 ) -> Result<bool, RepositoryError> {
-    // No agent's trial of the store has this name.
-    let instance = format!("{}-alias", by.instance);
+    // The suffix avoids a collision with this agent's conditional write test.
+    let instance = format!("{}-alias", writer.instance);
     let slot = write_condition::slot(cluster, &instance, now);
     let newest = repository.newest_claim(&slot).await?;
     let mut number = newest.map_or(0, |claim| claim.number + 1);
-    let record = write_condition::record(&instance, by.agent, now);
-    // One of its own: another task of this run deletes what it has written.
+    let record = write_condition::record(&instance, writer.agent, now);
+
+    // Create a new lock rather than reuse one, because another task of this process deletes its
+    // own.
     while !repository.write_claim(&slot, number, &record).await? {
         number += 1;
     }
-    let mut seen = Ok(false);
-    for pause in PAUSES {
-        sleep(pause).await;
-        let found = other.newest_claim(&slot).await;
-        seen = found.map(|found| found.is_some_and(|claim| claim.record.instance == instance));
-        if !matches!(seen, Ok(false)) {
+
+    let mut is_visible = Ok(false);
+    for delay in PROBE_DELAYS {
+        sleep(delay).await;
+        let lookup = other.newest_claim(&slot).await;
+        is_visible =
+            lookup.map(|claim| claim.is_some_and(|claim| claim.record.instance == instance));
+        if !matches!(is_visible, Ok(false)) {
             break;
         }
     }
-    // Where nothing may be deleted, a sweep does it later.
+
+    // Without delete permission, garbage collection removes the test lock later.
     let _ = repository.delete_claim(&slot, number).await;
-    seen
+    is_visible
 }
 
-/// Whether a repository is surely another place than one that cannot be opened: by what this
-/// machine knows of that one, or because the newest snapshot came here as a copy.
-async fn is_elsewhere(
+/// Returns `true` if `repository` is certainly distinct from another one that failed to open.
+///
+/// The evidence is the other repository's ID in the local state, its absence, or a latest snapshot
+/// that was copied into `repository` from elsewhere.
+async fn is_known_distinct(
     repository: &Repository,
-    there: &Settings,
+    other_settings: &Settings,
     error: &Error,
     now: DateTime<Utc>,
 ) -> bool {
-    let own = &repository.info().repository_id;
-    let pin = there.state().ok().flatten().and_then(|folder| folder.pin().ok().flatten());
+    let repository_id = &repository.info().repository_id;
+    let pin = other_settings.state().ok().flatten().and_then(|folder| folder.pin().ok().flatten());
     if let Some(pin) = pin {
-        return pin.repository_id != *own;
+        return pin.repository_id != *repository_id;
     }
     if error.is_missing() {
         return true;
     }
-    let cluster = &there.config.cluster;
-    let newest = SnapshotName::latest();
-    let read = async {
-        let id = repository.resolve(cluster, &newest, now).await?;
+
+    let cluster = &other_settings.config.cluster;
+    let latest = SnapshotName::latest();
+    let read_latest = async {
+        let id = repository.resolve(cluster, &latest, now).await?;
         repository.manifest(cluster, &id).await
     };
-    match read.await {
-        Ok(loaded) => loaded.manifest.repository_id.is_some_and(|home| home != *own),
-        // There is nothing to lose.
+    match read_latest.await {
+        Ok(loaded) => {
+            loaded.manifest.repository_id.is_some_and(|origin_id| origin_id != *repository_id)
+        }
+        // The repository has no snapshots that could be lost.
         Err(RepositoryError::UnknownSnapshot { .. } | RepositoryError::UnknownCluster { .. }) => {
             true
         }
@@ -200,22 +224,26 @@ async fn is_elsewhere(
     }
 }
 
-/// The repository of the configuration in whose folders this one lies: both are lost together.
+/// Returns the name of the configured repository whose directory contains the repository `name`, if
+/// any. Losing the outer repository would also lose the inner one.
 pub async fn enclosing(settings: &Settings, name: &str) -> Option<String> {
-    let there = settings.at(name).ok()?;
-    let (mut at, options) = (there.location().ok()?, there.store_options().ok()?);
+    let inner = settings.at(name).ok()?;
+    let mut location = inner.location().ok()?;
+    let options = inner.store_options().ok()?;
     let options = StoreOptions { retries: 0, ..options };
+
     let mut others = Vec::new();
-    for one in there.config.copies() {
-        if let Ok(other) = async { there.at(&one.name)?.open().await }.await {
-            others.push((one.name.clone(), other.info().repository_id.clone()));
+    for config in inner.config.copies() {
+        if let Ok(other) = async { inner.at(&config.name)?.open().await }.await {
+            others.push((config.name.clone(), other.info().repository_id.clone()));
         }
     }
-    for _ in 0..MAX_DEPTH {
-        at = at.parent()?;
-        let Ok(found) = Repository::open(&at, &options).await else { continue };
-        let found = &found.info().repository_id;
-        if let Some((name, _)) = others.iter().find(|(_, id)| id == found) {
+
+    for _ in 0..MAX_ANCESTORS {
+        location = location.parent()?;
+        let Ok(outer) = Repository::open(&location, &options).await else { continue };
+        let outer_id = &outer.info().repository_id;
+        if let Some((name, _)) = others.iter().find(|(_, id)| id == outer_id) {
             return Some(name.clone());
         }
     }

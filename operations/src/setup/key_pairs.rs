@@ -1,4 +1,4 @@
-//! Whether the keys of a configuration belong together: whether what is saved with it can also be
+//! Checks that the configured keys match, so that snapshots saved with a configuration can also be
 //! restored with it.
 
 use etcdr_repository::Recipients;
@@ -9,14 +9,14 @@ use etcdr_schemas::{
 
 use crate::setup::settings::Settings;
 
-/// Keys that do not belong together.
+/// A mismatch or other problem with a pair of configured keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFault {
-    /// Which keys.
+    /// The key pair that has the problem.
     pub pair: KeyPair,
-    /// What is wrong with them, as a sentence.
+    /// A description of the problem.
     pub text: String,
-    /// What to do about it.
+    /// Advice on how to fix the problem.
     pub next: String,
     /// The parts of `next`; empty if it is plain text.
     pub next_parts: Vec<MessagePart>,
@@ -46,25 +46,26 @@ impl KeyFault {
     }
 }
 
-/// Two keys that belong together.
+/// A pair of configured keys that must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyPair {
-    /// `repository.signing_key` and `repository.public_key`: whoever has the second one refuses
-    /// what the first one has not signed.
+    /// `repository.signing_key` and `repository.public_key`. A host with the public key rejects any
+    /// snapshot that the signing key has not signed.
     Signing,
-    /// The recipients, and `restore.identities`.
+    /// The recipients and the decryption keys in `restore.identities`.
     Encryption,
 }
 
-/// What is wrong with the keys, for whoever saves. A machine without identities can only save,
-/// which is right for an agent.
+/// Checks both key pairs on a host that saves snapshots. Having no decryption keys is not a
+/// problem, because an agent only needs to save.
 pub async fn faults(settings: &Settings, recipients: Option<&Recipients>) -> Vec<KeyFault> {
-    let encryption = encryption(settings, recipients).await;
-    signing(settings).into_iter().chain(encryption).collect()
+    let encryption_fault = check_decryption_keys(settings, recipients).await;
+    signing(settings).into_iter().chain(encryption_fault).collect()
 }
 
-/// Whether a file is one that snapshots are saved with, as far as it says: from where, when, or by
-/// whom. One that only restores needs no signing key.
+/// Returns `true` if the configuration appears to be used for saving snapshots, because it
+/// customizes etcd, schedules, the agent, snapshots or the change archive. A configuration that
+/// only restores needs no signing key.
 #[must_use]
 pub fn saves(config: &Config) -> bool {
     let default = Config::default();
@@ -75,16 +76,17 @@ pub fn saves(config: &Config) -> bool {
         || config.stream != default.stream
 }
 
-/// What is wrong with the keys that sign and vouch.
+/// Checks that the signing key matches the public key, and returns the problem if it does not.
 pub fn signing(settings: &Settings) -> Option<KeyFault> {
     let fault = |text, advice| Some(KeyFault::new(KeyPair::Signing, text, advice));
-    let (signer, public) = match (settings.signing_key(), settings.public_key()) {
-        (Ok(signer), Ok(public)) => (signer, public?),
+    let (signer, public_key) = match (settings.signing_key(), settings.public_key()) {
+        (Ok(signer), Ok(public_key)) => (signer, public_key?),
         (Err(error), _) | (_, Err(error)) => {
             return fault(error.to_string(), error.diagnosis().advice());
         }
     };
-    match signer.map(|signer| signer.check_matches(&public)) {
+
+    match signer.map(|signer| signer.check_matches(&public_key)) {
         Some(Ok(())) => None,
         None => fault(
             "repository.public_key is set, but repository.signing_key is not. Snapshots saved by \
@@ -110,8 +112,11 @@ pub fn signing(settings: &Settings) -> Option<KeyFault> {
     }
 }
 
-/// What is wrong with the identities that are configured, where any are.
-async fn encryption(settings: &Settings, recipients: Option<&Recipients>) -> Option<KeyFault> {
+/// Checks that a configured decryption key, if there is any, matches one of the recipients.
+async fn check_decryption_keys(
+    settings: &Settings,
+    recipients: Option<&Recipients>,
+) -> Option<KeyFault> {
     let fault = |text, advice| Some(KeyFault::new(KeyPair::Encryption, text, advice));
     let identities = match settings.identities() {
         Ok(identities) => identities,
@@ -120,18 +125,20 @@ async fn encryption(settings: &Settings, recipients: Option<&Recipients>) -> Opt
             return fault(text, error.diagnosis().advice());
         }
     };
+
     let recipients = recipients.filter(|_| !identities.is_empty())?.clone();
-    // A plugin may ask a person to touch something.
-    if recipients.texts().iter().any(|text| is_of_plugin(text)) {
+    // Do not test plugin keys, because a plugin may prompt the user to touch a hardware token.
+    if recipients.texts().iter().any(|recipient| is_plugin_recipient(recipient)) {
         return None;
     }
-    let list = recipients.texts().join(", ");
-    let tried = tokio::task::spawn_blocking(move || identities.check_can_open(&recipients));
-    match tried.await {
+
+    let recipient_list = recipients.texts().join(", ");
+    let check = tokio::task::spawn_blocking(move || identities.check_can_open(&recipients));
+    match check.await {
         Ok(Err(error)) if error.exit_code() == ExitCode::Key => fault(
             format!(
                 "no decryption key in restore.identities matches any of the recipients that new \
-                 snapshots are encrypted to ({list})"
+                 snapshots are encrypted to ({recipient_list})"
             ),
             message![
                 "Configure the decryption key of one of these recipients. If all of those keys are \
@@ -144,8 +151,9 @@ async fn encryption(settings: &Settings, recipients: Option<&Recipients>) -> Opt
     }
 }
 
-/// Recipients of plugins are `age1NAME1…`; `1` is no digit of a key.
-fn is_of_plugin(recipient: &str) -> bool {
+/// Returns `true` for an age plugin recipient, which has the form `age1NAME1…`. The encoded key of
+/// a native recipient never contains a `1`.
+fn is_plugin_recipient(recipient: &str) -> bool {
     let rest = recipient.strip_prefix("age1");
     rest.is_some_and(|rest| rest.contains('1') && !rest.starts_with("pq1"))
 }
@@ -158,39 +166,40 @@ mod tests {
 
     use super::*;
 
-    /// A folder with two pairs of each kind.
-    fn folder() -> tempfile::TempDir {
+    /// Creates a directory with two signing key pairs and two age key pairs, named `a` and `b`.
+    fn key_directory() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
         for name in ["a", "b"] {
-            let (pair, age) = (sign::generate().unwrap(), keys::generate());
-            write(&format!("{name}.key"), &pair.secret_file);
-            write(&format!("{name}.pub"), &pair.public_file);
-            write(&format!("{name}.identity"), &age.identity_file);
-            write(&format!("{name}.recipient"), &age.recipient);
+            let signing_pair = sign::generate().unwrap();
+            let age_pair = keys::generate();
+            write(&format!("{name}.key"), &signing_pair.secret_file);
+            write(&format!("{name}.pub"), &signing_pair.public_file);
+            write(&format!("{name}.identity"), &age_pair.identity_file);
+            write(&format!("{name}.recipient"), &age_pair.recipient);
         }
         dir
     }
 
-    /// Signing key, public key, keys that are trusted besides, identities, recipients, and what is
-    /// wrong.
-    type Row<'a> = (&'a str, &'a str, &'a str, &'a str, &'a str, &'a [&'a str]);
+    /// The signing key, public key, additional trusted key, decryption keys, recipient, and the
+    /// expected fault messages.
+    type Case<'a> = (&'a str, &'a str, &'a str, &'a str, &'a str, &'a [&'a str]);
 
     #[tokio::test]
-    async fn keys_that_do_not_belong_together_are_named() {
-        let dir = folder();
-        let rows: &[Row<'_>] = &[
-            // Nothing is signed, and nobody asks for it.
+    async fn mismatched_keys_are_reported() {
+        let dir = key_directory();
+        let cases: &[Case<'_>] = &[
+            // Valid configurations, with and without signing.
             ("", "", "", "", "a", &[]),
             ("a.key", "", "", "", "a", &[]),
             ("a.key", "a.pub", "", "a.identity", "a", &[]),
-            // What is saved would be refused.
+            // Signing keys: a mismatch means that restores would reject new snapshots.
             ("", "a.pub", "", "", "a", &["signing_key is not"]),
             ("b.key", "a.pub", "", "", "a", &["does not match"]),
             ("b.key", "a.pub", "b.pub", "", "a", &[]),
             ("gone.key", "a.pub", "", "", "a", &["gone.key"]),
             ("a.key", "gone.pub", "", "", "a", &["gone.pub"]),
-            // What is saved could not be opened.
+            // Decryption keys: a mismatch means that new snapshots could not be decrypted.
             ("", "", "", "a.identity", "b", &["no decryption key in"]),
             ("", "", "", "a.identity b.identity", "b", &[]),
             ("", "", "", "gone.identity", "a", &["gone.identity"]),
@@ -198,39 +207,44 @@ mod tests {
             ("", "a.pub", "", "a.identity", "b", &["signing_key is not", "no decryption key"]),
         ];
         let path = |name: &str| dir.path().join(name).display().to_string();
-        let some = |name: &str| (!name.is_empty()).then(|| path(name));
-        for (signer, public, trusted, identities, recipient, wrong) in rows {
+        let optional_path = |name: &str| (!name.is_empty()).then(|| path(name));
+
+        for (signer, public, trusted, identities, recipient, expected) in cases {
             let mut settings = Settings::default();
             let repository = &mut settings.config.repository;
-            (repository.signing_key, repository.public_key) = (some(signer), some(public));
-            repository.trust = some(trusted)
+            repository.signing_key = optional_path(signer);
+            repository.public_key = optional_path(public);
+            repository.trust = optional_path(trusted)
                 .map(|public_key| etcdr_schemas::config::TrustedKey { public_key, until: None })
                 .into_iter()
                 .collect();
             settings.config.restore.identities = identities.split_whitespace().map(path).collect();
+
             let file = format!("{recipient}.recipient");
             let recipients = Some(path(&file)).filter(|file| Path::new(file).exists());
             let recipients = recipients.map(|file| Recipients::parse_or_read(&[file]).unwrap());
-            let found = faults(&settings, recipients.as_ref()).await;
-            let row = format!("{signer} {public} {trusted} {identities} {recipient}: {found:?}");
-            assert_eq!(found.len(), wrong.len(), "{row}");
-            for (fault, wrong) in found.iter().zip(*wrong) {
-                assert!(fault.text.contains(wrong) && !fault.next.is_empty(), "{row}");
+
+            let key_faults = faults(&settings, recipients.as_ref()).await;
+            let case =
+                format!("{signer} {public} {trusted} {identities} {recipient}: {key_faults:?}");
+            assert_eq!(key_faults.len(), expected.len(), "{case}");
+            for (fault, expected) in key_faults.iter().zip(*expected) {
+                assert!(fault.text.contains(expected) && !fault.next.is_empty(), "{case}");
             }
         }
     }
 
     #[test]
-    fn plugins_are_told_from_keys() {
+    fn plugin_recipients_are_distinguished_from_native_keys() {
         let native = keys::generate().recipient;
-        let rows = [
+        let cases = [
             (native.as_str(), false),
             ("ssh-ed25519 AAAA1", false),
             ("age1pq1xyz", false),
             ("age1yubikey1qwt50d05nh5vutpdzmlg5wn80xq5negm4uj9ghv0snvdd3yysf5yw3rhl3t", true),
         ];
-        for (text, plugin) in rows {
-            assert_eq!(is_of_plugin(text), plugin, "{text}");
+        for (text, is_plugin) in cases {
+            assert_eq!(is_plugin_recipient(text), is_plugin, "{text}");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Makes a configuration usable: connections, repository, keys. Files are read when they are
-//! needed, so that rotated certificates, credentials and keys are followed.
+//! Turns a configuration into etcd connection options, repositories and keys.
+//!
+//! Files are read each time they are needed, so that rotated certificates, credentials and keys
+//! take effect.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,119 +28,130 @@ pub(crate) mod secondaries;
 pub use secondaries::Unreachable;
 pub(crate) use secondaries::each_further;
 
-/// Upper bound of a file with a password, credentials or a URL.
-const MAX_SECRET: u64 = 64 << 10;
+/// The maximum size of a file that contains a password, credentials or a URL.
+const MAX_SECRET_FILE_BYTES: u64 = 64 << 10;
 
-/// Variables that say whether and where this machine is asked for credentials.
-const OF_MACHINE: [&str; 2] = ["AWS_EC2_METADATA_DISABLED", "AWS_METADATA_ENDPOINT"];
+/// The variables that configure this host's instance metadata service, which provides credentials.
+const INSTANCE_METADATA_VARIABLES: [&str; 2] =
+    ["AWS_EC2_METADATA_DISABLED", "AWS_METADATA_ENDPOINT"];
 
-/// A configuration and the environment it is used in.
+/// A configuration, combined with the environment and the command-line options.
 #[derive(Clone, Default)]
 pub struct Settings {
-    /// The configuration, resolved.
+    /// The resolved configuration.
     pub config: Config,
-    /// `AWS_*`, `GOOGLE_*` and `AZURE_*` variables of the environment.
+    /// The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables.
     pub variables: BTreeMap<String, String>,
-    /// What a file cannot say.
+    /// The command-line options that have no equivalent in the configuration file.
     pub typed: TypedOnly,
-    /// Hears when requests wait for the store.
+    /// The observer that is notified while requests wait for the storage backend.
     pub watch: StoreWatch,
-    /// The user's own folder for what a machine remembers, where there is one. That of the
-    /// configuration comes before it.
+    /// The user's directory for local state, if any. `agent.state_dir` takes precedence.
     pub user_state: Option<PathBuf>,
-    /// Whether the store was found to ignore the condition of writes, whatever the repository says.
+    /// Whether a test showed that the storage backend ignores conditional writes. This overrides
+    /// the value recorded in the repository.
     pub ignores_condition: bool,
     /// The repositories that were recently unreachable.
     pub unreachable: Unreachable,
 }
 
-/// The configuration alone: the rest may hold secrets.
+/// Prints only the configuration, because the other fields may contain secrets.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
-/// What can be typed for a command and has no key in the file.
+/// Command-line options that have no equivalent in the configuration file.
 #[derive(Clone, Default)]
 pub struct TypedOnly {
-    /// Endpoints to choose from, in place of the configuration's one.
+    /// The endpoints to use instead of the configured endpoint.
     pub endpoints: Vec<String>,
-    /// Password of etcd's user.
+    /// The password of the etcd user.
     pub password: Option<String>,
-    /// Authentication token, in place of a user and a password.
+    /// An authentication token to use instead of a user and a password.
     pub token: Option<String>,
     /// The name that the members' certificates must contain, in place of their host names.
     pub server_name: Option<String>,
 }
 
 impl Settings {
-    /// Checks that URL and endpoint can be used, without asking anybody. What only an agent needs
-    /// is checked by its crate.
+    /// Creates settings from a configuration, validating the repository URLs and the etcd endpoint
+    /// without connecting to them. The `agent` crate validates the settings that only an agent
+    /// uses.
     ///
     /// # Errors
-    /// Every value that cannot be used, with the path of its key.
+    /// Returns a problem for each invalid value, with the path of its setting.
     pub fn new(config: Config, variables: BTreeMap<String, String>) -> Result<Self, Vec<Problem>> {
         let mut problems = Vec::new();
-        let mut wrong = |what: &str| problems.push(Problem::new("repository.url", what));
+        let mut report_url_problem =
+            |message: &str| problems.push(Problem::new("repository.url", message));
         if config.repository.url.is_empty() {
             if config.has_etcd() || config.repositories.is_empty() {
-                wrong("must be set, for example to s3://bucket/prefix");
+                report_url_problem("must be set, for example to s3://bucket/prefix");
             }
         } else if let Err(error) = store_location(&config.repository.url) {
-            wrong(&error.to_string());
+            report_url_problem(&error.to_string());
         } else if config.repository.has_files() && config.has_etcd() {
-            wrong(
+            report_url_problem(
                 "cannot save backups to a location that contains external snapshots: set `etcd: \
                  none`, or list the location under `repositories` instead",
             );
         }
-        for (at, one) in config.repositories.iter().enumerate() {
-            if let Err(error) = store_location(&one.url) {
-                problems.push(Problem::new(format!("repositories[{at}].url"), error.to_string()));
+
+        for (index, secondary) in config.repositories.iter().enumerate() {
+            if let Err(error) = store_location(&secondary.url) {
+                problems
+                    .push(Problem::new(format!("repositories[{index}].url"), error.to_string()));
             }
         }
+
         let settings = Self { config, variables, ..Self::default() };
         if settings.config.has_etcd()
-            && let Err(error) = settings.member(&settings.config.etcd.endpoint, None).check()
+            && let Err(error) =
+                settings.connect_options(&settings.config.etcd.endpoint, None).check()
         {
             problems.push(Problem::new("etcd.endpoint", error.to_string()));
         }
+
         if problems.is_empty() { Ok(settings) } else { Err(problems) }
     }
 
-    /// How the member beside this agent is reached.
+    /// Returns the options for connecting to the local etcd member.
     ///
     /// # Errors
-    /// [`Error::Local`] when the password file cannot be read; [`Error::NoEtcd`].
+    /// Returns [`Error::NoEtcd`] in monitor-only mode, and [`Error::Local`] if the password file
+    /// cannot be read.
     pub fn own_member(&self) -> Result<ConnectOptions, Error> {
         if !self.config.has_etcd() && self.typed.endpoints.is_empty() {
             return Err(Error::NoEtcd);
         }
+
         let file = self.config.etcd.password_file.as_deref();
         let password = match &self.typed.password {
             Some(password) => Some(password.clone()),
-            None => file.map(|file| first_line(Path::new(file))).transpose()?,
+            None => file.map(|file| read_first_line(Path::new(file))).transpose()?,
         };
-        Ok(self.member(&self.config.etcd.endpoint, password))
+        Ok(self.connect_options(&self.config.etcd.endpoint, password))
     }
 
-    /// How the members are reached that a command may choose from.
+    /// Returns the connection options for each endpoint given on the command line, or for the
+    /// configured endpoint if none were given.
     ///
     /// # Errors
-    /// [`Error::Local`] when the password file cannot be read.
+    /// Returns the errors of [`Self::own_member`].
     pub fn endpoints(&self) -> Result<Vec<ConnectOptions>, Error> {
-        let own = self.own_member()?;
+        let local_member = self.own_member()?;
         Ok(match self.typed.endpoints.as_slice() {
-            [] => vec![own],
-            typed => typed.iter().map(|endpoint| own.at(endpoint)).collect(),
+            [] => vec![local_member],
+            endpoints => endpoints.iter().map(|endpoint| local_member.at(endpoint)).collect(),
         })
     }
 
-    /// Replaces the endpoints with those that DNS lists. `query_id` should be random.
+    /// Replaces the endpoints with those listed in DNS SRV records. `query_id` should be random.
     ///
     /// # Errors
-    /// [`Error::Node`] when no endpoint is found.
+    /// Returns [`Error::Node`] if no endpoint is found.
     pub async fn discover_endpoints(
         &mut self,
         discovery: &SrvDiscovery,
@@ -146,12 +159,14 @@ impl Settings {
     ) -> Result<(), Error> {
         self.typed.endpoints = discovery.endpoints(query_id).await?;
         self.typed.server_name = discovery.server_name();
-        // This URL belongs to the configured endpoint.
+        // The metrics URL applies only to the configured endpoint.
         self.config.etcd.metrics_url = None;
         Ok(())
     }
 
-    fn member(&self, endpoint: &str, password: Option<String>) -> ConnectOptions {
+    /// Returns the options for connecting to `endpoint` with the configured credentials and
+    /// timeouts.
+    fn connect_options(&self, endpoint: &str, password: Option<String>) -> ConnectOptions {
         let etcd = &self.config.etcd;
         let mut options = ConnectOptions::new(endpoint);
         options.cacert = etcd.cacert.as_ref().map(PathBuf::from);
@@ -167,10 +182,11 @@ impl Settings {
         options
     }
 
-    /// How the store is reached. The credentials file comes before the environment.
+    /// Returns the options for accessing the storage backend. The credentials file takes precedence
+    /// over the environment.
     ///
     /// # Errors
-    /// [`Error::Local`] when the credentials file cannot be read.
+    /// Returns [`Error::Local`] if the credentials file cannot be read or parsed.
     pub fn store_options(&self) -> Result<StoreOptions, Error> {
         let repository = &self.config.repository;
         let mut options = StoreOptions::from_variables(self.store_variables()?);
@@ -185,39 +201,48 @@ impl Settings {
         Ok(options)
     }
 
-    /// The variables of the store: those of the environment, under those of the credentials file. A
-    /// further repository with such a file has nothing from the environment, whose address and
-    /// session are those of another store.
+    /// Returns the storage backend's variables: the environment, overridden by the credentials
+    /// file.
+    ///
+    /// A secondary repository with its own credentials file does not inherit the environment, whose
+    /// endpoint and session token belong to another storage backend.
     fn store_variables(&self) -> Result<BTreeMap<String, String>, Error> {
         let repository = &self.config.repository;
-        let own_alone = repository.is_copy() && repository.credentials_file.is_some();
+        let ignores_environment = repository.is_copy() && repository.credentials_file.is_some();
         let mut variables = self.variables.clone();
-        // What is said of this machine counts for every store.
-        variables.retain(|name, _| !own_alone || OF_MACHINE.contains(&name.as_str()));
+        // The instance metadata settings describe this host, so they apply to every storage
+        // backend.
+        variables.retain(|name, _| {
+            !ignores_environment || INSTANCE_METADATA_VARIABLES.contains(&name.as_str())
+        });
+
         if let Some(file) = &repository.credentials_file {
-            let unusable = |error| Error::Local {
+            let invalid_file_error = |error| Error::Local {
                 what: format!("cannot use {file}"),
                 source: io::Error::new(io::ErrorKind::InvalidData, error),
             };
-            let text = read(Path::new(file))?;
-            variables.extend(credentials::assignments(&text).map_err(unusable)?);
+            let text = read_secret_text(Path::new(file))?;
+            variables.extend(credentials::parse_credentials(&text).map_err(invalid_file_error)?);
         }
         Ok(variables)
     }
 
-    /// Where this machine remembers what it has seen of the repository; `None` where there is no
-    /// folder for that.
+    /// Returns the local state directory for the repository, or `None` if this host has no
+    /// directory for local state.
     ///
     /// # Errors
-    /// Those of a URL or a credentials file that cannot be used.
+    /// Fails if the repository URL or the credentials file is invalid.
     pub fn state(&self) -> Result<Option<StateFolder>, Error> {
         let configured = self.config.agent.state_dir.as_ref().map(PathBuf::from);
         let Some(dir) = configured.or_else(|| self.user_state.clone()) else { return Ok(None) };
+
         let variables = self.store_variables()?;
         let endpoints = variables.iter().filter(|(name, _)| name.contains("ENDPOINT"));
         let endpoints = endpoints.map(|(name, value)| (name.as_str(), value.as_str()));
+
         let url = if self.config.repository.has_files() {
-            // No id tells two folders of one relative name apart.
+            // External snapshots have no repository ID to distinguish two directories with the same
+            // relative path.
             format!("{FILES}{}", self.store_location()?.absolute())
         } else {
             self.location()?.to_string()
@@ -225,11 +250,11 @@ impl Settings {
         Ok(Some(StateFolder::of(&dir, &url, &endpoints.collect())))
     }
 
-    /// Where the repository is.
+    /// Returns the location of the repository.
     ///
     /// # Errors
-    /// That of a URL that cannot be used; [`Error::OnlyFiles`], so that nothing is ever written
-    /// among other programs' files.
+    /// Fails if the URL is invalid. Returns [`Error::OnlyFiles`] for a location with external
+    /// snapshots, so that etcdr never writes among another tool's files.
     pub fn location(&self) -> Result<Location, Error> {
         let location = self.store_location()?;
         if self.config.repository.has_files() {
@@ -239,56 +264,65 @@ impl Settings {
         }
     }
 
-    /// The same, also of a repository of files.
+    /// Returns the location of the repository. Unlike [`Self::location`], this also accepts a
+    /// location with external snapshots.
     pub(crate) fn store_location(&self) -> Result<Location, Error> {
         store_location(&self.config.repository.url)
     }
 
-    /// The settings with another repository as the one that is worked on: `primary`, or one of
-    /// `repositories` by its name or URL, with all that is its own. Another URL is reached as the
-    /// primary one. [`Settings::open`] opens it.
+    /// Returns a copy of these settings in which `repository` is the selected repository, which
+    /// [`Settings::open`] opens.
+    ///
+    /// `repository` is `primary`, or the name or URL of an entry in `repositories`, whose own
+    /// options then apply. Any other URL is accessed with the options of the primary repository.
     ///
     /// # Errors
-    /// That of a text which is neither a name nor a URL.
+    /// Fails if `repository` is neither a configured name nor a valid URL.
     pub fn at(&self, repository: &str) -> Result<Self, Error> {
-        let now = &self.config.repository;
-        if repository == now.url || repository == now.called() {
+        let current = &self.config.repository;
+        if repository == current.url || repository == current.called() {
             return Ok(self.clone());
         }
-        // What was found out of one store says nothing of another one.
-        let with = |config| Self { config, ignores_condition: false, ..self.clone() };
+
+        // The result of a conditional write test applies only to the storage backend that was
+        // tested.
+        let with_config = |config| Self { config, ignores_condition: false, ..self.clone() };
         if let Some(config) = self.config.with_repository(repository) {
-            return Ok(with(config));
+            return Ok(with_config(config));
         }
+
         if !repository.contains([':', '/']) {
-            let known = self.config.repositories.iter().map(|one| one.name.as_str());
-            let known: Vec<_> = known.chain([now.called()]).collect();
+            let names = self.config.repositories.iter().map(|secondary| secondary.name.as_str());
+            let names: Vec<_> = names.chain([current.called()]).collect();
             let reason = format!(
                 "no repository with this name is configured; configured names: {}",
-                known.join(", ")
+                names.join(", ")
             );
             let text = repository.to_owned();
             return Err(RepositoryError::BadLocation { text, reason }.into());
         }
+
         let primary = self.config.with_repository(PRIMARY);
         let mut config = primary.unwrap_or_else(|| self.config.clone());
         store_location(repository)?;
         config.repositories.insert(0, config.worked_on());
         config.repository.url = repository.to_owned();
         config.repository.name = repository.to_owned();
-        Ok(with(config))
+        Ok(with_config(config))
     }
 
-    /// Opens the repository again, with the credentials that are valid now.
+    /// Opens the selected repository with the current credentials.
     ///
     /// # Errors
-    /// Those of opening it.
+    /// Fails if the repository cannot be opened, or if its credentials or public keys cannot be
+    /// read.
     pub async fn open(&self) -> Result<Repository, Error> {
-        let opened = Repository::open(&self.location()?, &self.store_options()?).await;
-        let own = &self.config.repository;
-        let further = own.is_copy().then_some(own.name.as_str());
-        let mut repository = opened.map_err(|error| Error::of_opening(error, further))?;
-        // One that cannot be read is said by whoever decides about it.
+        let result = Repository::open(&self.location()?, &self.store_options()?).await;
+        let config = &self.config.repository;
+        let secondary_name = config.is_copy().then_some(config.name.as_str());
+        let mut repository = result.map_err(|error| Error::of_opening(error, secondary_name))?;
+
+        // An unreadable pin is ignored here, because `trust` reports it.
         if let Some(pin) = self.state()?.and_then(|state| state.pin().ok().flatten()) {
             repository = repository.with_id(&pin.repository_id);
         }
@@ -301,40 +335,42 @@ impl Settings {
         })
     }
 
-    /// The public key, where there is one, and those that were used before it.
+    /// Reads the repository's public key, combined with the earlier keys in `repository.trust`.
+    /// Returns `None` if no public key is configured.
     ///
     /// # Errors
-    /// That of a file that is no such key.
+    /// Fails if a file cannot be read or does not contain a public key.
     pub fn public_key(&self) -> Result<Option<PublicKey>, Error> {
         let Some(file) = &self.config.repository.public_key else { return Ok(None) };
-        let mut all = PublicKey::read(Path::new(file))?;
-        for former in &self.config.repository.trust {
-            all = all.or(PublicKey::read(Path::new(&former.public_key))?, former.until);
+        let mut keys = PublicKey::read(Path::new(file))?;
+        for trusted in &self.config.repository.trust {
+            keys = keys.or(PublicKey::read(Path::new(&trusted.public_key))?, trusted.until);
         }
-        Ok(Some(all))
+        Ok(Some(keys))
     }
 
-    /// The key of whoever decides whom snapshots are encrypted to, where that is nobody who saves.
+    /// Reads the public operator key, which authorizes changes to the recipients independently of
+    /// the hosts that save snapshots. Returns `None` if none is configured.
     ///
     /// # Errors
-    /// That of a file that is no such key.
+    /// Fails if the file cannot be read or does not contain a public key.
     pub fn operator_key(&self) -> Result<Option<PublicKey>, Error> {
         let file = self.config.repository.operator_key.as_deref();
         Ok(file.map(|file| PublicKey::read(Path::new(file))).transpose()?)
     }
 
-    /// The recipients of the configuration, where it has any.
+    /// Returns the recipients in the configuration, or `None` if there are none.
     ///
     /// # Errors
-    /// Those of recipients that cannot be used.
+    /// Fails if a recipient is invalid or its file cannot be read.
     pub fn recipients(&self) -> Result<Option<Recipients>, Error> {
         Ok(match self.config.repository.recipients.as_slice() {
             [] => None,
-            texts => Some(Recipients::parse_or_read(texts)?),
+            entries => Some(Recipients::parse_or_read(entries)?),
         })
     }
 
-    /// How images are packed.
+    /// Returns the options for compressing snapshot data and encrypting it to `recipients`.
     #[must_use]
     pub fn seal(&self, recipients: Option<Recipients>) -> SealOptions {
         let options = SealOptions::new(recipients);
@@ -349,49 +385,49 @@ impl Settings {
         })
     }
 
-    /// The key that signs manifests, where there is one.
+    /// Reads the key that signs manifests. Returns `None` if none is configured.
     ///
     /// # Errors
-    /// That of a file that is no such key.
+    /// Fails if the file cannot be read or does not contain a signing key.
     pub fn signing_key(&self) -> Result<Option<SigningKey>, Error> {
         let file = self.config.repository.signing_key.as_deref();
         Ok(file.map(|file| SigningKey::read(Path::new(file))).transpose()?)
     }
 
-    /// Identities that decrypt, where there are any.
+    /// Reads the configured decryption keys (age identities). The result may be empty.
     ///
     /// # Errors
-    /// That of a file that is no identity.
+    /// Fails if a file cannot be read or does not contain a decryption key.
     pub fn identities(&self) -> Result<Identities, Error> {
         Ok(Identities::read(&self.config.restore.identities)?)
     }
 
-    /// The URL of the dead man's switch.
+    /// Returns the heartbeat URL (a dead man's switch), if one is configured.
     ///
     /// # Errors
-    /// [`Error::Local`] when its file cannot be read.
+    /// Returns [`Error::Local`] if the URL file cannot be read.
     pub fn heartbeat(&self) -> Result<Option<String>, Error> {
         let watch = &self.config.watch;
         match &watch.heartbeat_url_file {
-            Some(file) => first_line(Path::new(file)).map(Some),
+            Some(file) => read_first_line(Path::new(file)).map(Some),
             None => Ok(watch.heartbeat_url.clone()),
         }
     }
 
-    /// The URL of the webhook that hears of drills, where there is one.
+    /// Returns the URL of the webhook that receives drill notifications, if one is configured.
     ///
     /// # Errors
-    /// [`Error::Local`] when its file cannot be read.
+    /// Returns [`Error::Local`] if the URL file cannot be read.
     pub fn webhook(&self) -> Result<Option<String>, Error> {
         let file = self.config.notify.url_file.as_deref();
-        file.map(|file| first_line(Path::new(file))).transpose()
+        file.map(|file| read_first_line(Path::new(file))).transpose()
     }
 
-    /// The key that signs reports of drills, where there is one: that of snapshots where drills
-    /// have none of their own.
+    /// Reads the key that signs drill reports. Falls back to the repository's signing key if drills
+    /// have no key of their own.
     ///
     /// # Errors
-    /// That of a file that is no such key.
+    /// Fails if the file cannot be read or does not contain a signing key.
     pub fn drill_signing_key(&self) -> Result<Option<SigningKey>, Error> {
         match &self.config.drills.signing_key {
             Some(file) => Ok(Some(SigningKey::read(Path::new(file))?)),
@@ -399,88 +435,102 @@ impl Settings {
         }
     }
 
-    /// Keys that vouch for reports of drills, besides that of the repository.
+    /// Reads the public keys that verify drill reports in addition to the repository's public key.
     ///
     /// # Errors
-    /// That of a file that is no such key.
+    /// Fails if a file cannot be read or does not contain a public key.
     pub fn drill_public_keys(&self) -> Result<Vec<PublicKey>, Error> {
         let files = &self.config.drills.public_keys;
         Ok(files.iter().map(|file| PublicKey::read(Path::new(file))).collect::<Result<_, _>>()?)
     }
 
-    /// A schedule by its name.
+    /// Returns the configuration of the schedule with the given name.
     #[must_use]
     pub fn schedule(&self, name: &str) -> Option<&ScheduleConfig> {
         self.config.schedules.iter().find(|schedule| schedule.name == name)
     }
 }
 
+/// Parses a repository URL, ignoring the `files+` prefix that marks external snapshots.
 fn store_location(url: &str) -> Result<Location, Error> {
     Ok(url.strip_prefix(FILES).unwrap_or(url).parse()?)
 }
 
-fn first_line(path: &Path) -> Result<String, Error> {
-    let text = read(path)?;
+/// Reads the first line of a secret file, without a byte order mark or trailing whitespace.
+fn read_first_line(path: &Path) -> Result<String, Error> {
+    let text = read_secret_text(path)?;
     let text = text.trim_start_matches('\u{feff}');
     Ok(text.split(['\n', '\r']).next().unwrap_or_default().trim_end().to_owned())
 }
 
-fn read(path: &Path) -> Result<String, Error> {
-    let fail = |source| Error::Local { what: format!("cannot read {}", path.display()), source };
-    let bytes = read_secret_file(path, MAX_SECRET).map_err(fail)?;
-    io::read_to_string(bytes.as_slice()).map_err(fail)
+fn read_secret_text(path: &Path) -> Result<String, Error> {
+    let read_error =
+        |source| Error::Local { what: format!("cannot read {}", path.display()), source };
+    let bytes = read_secret_file(path, MAX_SECRET_FILE_BYTES).map_err(read_error)?;
+    io::read_to_string(bytes.as_slice()).map_err(read_error)
 }
 
-// Where reports of drills and audits are kept. Among other programs' files nothing is written, so
-// their reports go into a repository without snapshots in the state folder of this machine.
+// Storage for drill and audit reports. etcdr never writes next to external snapshots, so their
+// reports go into a separate repository in the local state directory.
 
 impl Settings {
-    /// Opens the repository that keeps reports: the one that is worked on, unless that holds files.
+    /// Opens the repository that stores drill and audit reports. This is the selected repository
+    /// or, for external snapshots, a local repository that is created on first use.
     ///
     /// # Errors
-    /// Those of opening it; [`Error::Local`] where this machine has no folder for it.
+    /// Fails if the repository cannot be opened or created. Returns [`Error::Local`] if a local
+    /// repository is needed and this host has no state directory.
     pub async fn open_reports(&self) -> Result<Repository, Error> {
         if !self.config.repository.has_files() {
             return self.open().await;
         }
-        let (folder, options) = (self.reports_folder()?, StoreOptions::default());
-        let location = Location::directory(&folder);
+
+        let directory = self.reports_directory()?;
+        let options = StoreOptions::default();
+        let location = Location::directory(&directory);
         match Repository::open(&location, &options).await {
             Err(RepositoryError::RepositoryMissing { .. }) => {}
-            opened => return Ok(opened?),
+            result => return Ok(result?),
         }
-        // Tells people whose folder it is, and makes those above it.
+
+        // Record the URL so that a user can identify the directory. This also creates the parent
+        // directories.
         let url = format!("{}\n", self.store_location()?);
-        outfile::replace(&folder.with_file_name("url"), url.as_bytes()).map_err(not_kept)?;
+        outfile::replace(&directory.with_file_name("url"), url.as_bytes())
+            .map_err(no_reports_directory)?;
         match Repository::init(&location, &options, self.reports_info()?).await {
             Err(RepositoryError::AlreadyRepository { .. }) => {
                 Ok(Repository::open(&location, &options).await?)
             }
-            made => Ok(made?),
+            result => Ok(result?),
         }
     }
 
-    /// As [`Settings::open_reports`], for work that must not depend on a state folder: without
-    /// one, there are no reports of files.
+    /// Opens the report repository like [`Settings::open_reports`], but without requiring a state
+    /// directory. For external snapshots, a failure yields an empty in-memory repository.
     ///
     /// # Errors
-    /// Those of opening a repository that holds no files.
+    /// Fails if a regular repository cannot be opened.
     pub async fn open_reports_or_empty(&self) -> Result<Repository, Error> {
         match self.open_reports().await {
             Err(error) if self.config.repository.has_files() => {
                 tracing::debug!(%error, "cannot open earlier reports; continuing without them");
-                let (options, info) = (StoreOptions::default(), self.reports_info()?);
+                let options = StoreOptions::default();
+                let info = self.reports_info()?;
                 Ok(Repository::init(&Location::memory(), &options, info).await?)
             }
-            opened => opened,
+            result => result,
         }
     }
 
-    fn reports_folder(&self) -> Result<PathBuf, Error> {
-        let state = self.state()?.ok_or_else(|| not_kept("set agent.state_dir or HOME"))?;
+    fn reports_directory(&self) -> Result<PathBuf, Error> {
+        let state =
+            self.state()?.ok_or_else(|| no_reports_directory("set agent.state_dir or HOME"))?;
         Ok(state.file("reports"))
     }
 
+    /// Returns the `etcdr.json` contents for a local report repository, with an ID derived from the
+    /// URL.
     fn reports_info(&self) -> Result<RepositoryInfo, Error> {
         let url = self.store_location()?.to_string();
         Ok(RepositoryInfo {
@@ -495,9 +545,9 @@ impl Settings {
     }
 }
 
-fn not_kept(why: impl Into<etcdr_repository::BoxError>) -> Error {
+fn no_reports_directory(cause: impl Into<etcdr_repository::BoxError>) -> Error {
     let what = "no local directory is available to store reports on external snapshots".to_owned();
-    Error::Local { what, source: io::Error::other(why) }
+    Error::Local { what, source: io::Error::other(cause) }
 }
 
 #[cfg(test)]
@@ -505,17 +555,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_that_cannot_be_used_is_named() {
+    fn every_invalid_setting_is_reported() {
         let mut config = Config::default();
         config.repository.url = "ftp://x".to_owned();
         config.etcd.endpoint = "carrier pigeon".to_owned();
+
         let problems = Settings::new(config, BTreeMap::new()).err().unwrap();
         let paths: Vec<_> = problems.iter().map(|problem| problem.path.as_str()).collect();
         assert_eq!(paths, ["repository.url", "etcd.endpoint"]);
     }
 
     #[test]
-    fn a_spool_is_as_the_configuration_says() {
+    fn spool_settings_come_from_the_configuration() {
         let document = serde_json::json!({
             "capture": {"spool": {"directory": "/spool", "max_size": "32MiB"}},
         });
@@ -526,14 +577,15 @@ mod tests {
     }
 
     #[test]
-    fn typed_endpoints_take_the_place_of_the_configured_one() {
+    fn command_line_endpoints_override_the_configured_endpoint() {
         let mut settings = Settings::default();
-        let names = |settings: &Settings| {
-            let all = settings.endpoints().ok().unwrap();
-            all.into_iter().map(|options| options.endpoint).collect::<Vec<_>>()
+        let endpoint_urls = |settings: &Settings| {
+            let endpoints = settings.endpoints().ok().unwrap();
+            endpoints.into_iter().map(|options| options.endpoint).collect::<Vec<_>>()
         };
-        assert_eq!(names(&settings), ["127.0.0.1:2379"]);
+
+        assert_eq!(endpoint_urls(&settings), ["127.0.0.1:2379"]);
         settings.typed.endpoints = vec!["a:1".to_owned(), "b:1".to_owned()];
-        assert_eq!(names(&settings), ["a:1", "b:1"]);
+        assert_eq!(endpoint_urls(&settings), ["a:1", "b:1"]);
     }
 }

@@ -1,9 +1,12 @@
-//! What this machine remembers of a repository, so that somebody who can write to the store cannot
-//! change its past unnoticed: whom images are encrypted to, the newest snapshots, and the newest
-//! archived changes. Changes that the store does not take for now wait there, too.
+//! Stores this host's local state for a repository.
 //!
-//! One folder for each URL, in `agent.state_dir` or in the user's own state folder. Nothing depends
-//! on it: a folder that is full, read-only or gone costs the comparison, never a snapshot.
+//! The local state records the recipients, the latest snapshots and the latest archived changes, so
+//! that an attacker with write access to the storage backend cannot alter them undetected. It also
+//! buffers changes that cannot be uploaded yet.
+//!
+//! Each repository URL has its own directory, under `agent.state_dir` or the user's state
+//! directory. If that directory is full, read-only or missing, tampering goes undetected, but
+//! snapshots are still taken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,185 +20,193 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Upper bound of a file, in bytes.
-const MAX_FILE: u64 = 1 << 20;
+/// The maximum size of a state file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Most lineages that are remembered; the longest unseen go first.
+/// The maximum number of etcd clusters, and of timelines, in the local state. The oldest entries
+/// are dropped first.
 const MAX_LINEAGES: usize = 256;
 
-/// Most earlier lists of recipients that are remembered.
-const MAX_EARLIER: usize = 16;
+/// The maximum number of earlier recipient lists in a [`Pin`].
+const MAX_EARLIER_RECIPIENT_LISTS: usize = 16;
 
-/// Whom images of a repository are encrypted to, as this machine knows it.
+/// The ID and the recipients of a repository, as recorded on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// Where the repository is: for people.
+    /// The repository URL, for information only.
     pub url: String,
-    /// Its id.
+    /// The repository ID.
     pub repository_id: String,
-    /// The recipients; none: images are not encrypted.
+    /// The recipients. An empty list means that snapshots are not encrypted.
     pub recipients: Vec<String>,
-    /// Since when this list counts.
+    /// The time at which this recipient list was recorded.
     pub pinned_at: DateTime<Utc>,
-    /// When the list was signed, where that was verified.
+    /// The time at which the list was signed, or `None` if no signature was verified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed_at: Option<DateTime<Utc>>,
-    /// Lists that counted before, the latest first.
+    /// The previously pinned recipient lists, most recent first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<Vec<String>>,
 }
 
 impl Pin {
-    /// The pin after this one, which remembers what counted before.
+    /// Returns `next`, with this pin's recipient lists recorded as its earlier lists.
     #[must_use]
     pub fn followed_by(&self, next: Self) -> Self {
-        let before = std::iter::once(&self.recipients).chain(&self.earlier);
-        let before = before.filter(|list| **list != next.recipients && !list.is_empty());
-        Self { earlier: before.take(MAX_EARLIER).cloned().collect(), ..next }
+        let earlier_lists = std::iter::once(&self.recipients).chain(&self.earlier);
+        let earlier_lists =
+            earlier_lists.filter(|list| **list != next.recipients && !list.is_empty());
+        Self { earlier: earlier_lists.take(MAX_EARLIER_RECIPIENT_LISTS).cloned().collect(), ..next }
     }
 }
 
-/// The newest snapshot of a lineage that this machine has seen.
+/// The latest snapshot of one etcd cluster that this host has seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenSnapshot {
-    /// The name in the repository.
+    /// The cluster name in the repository.
     pub cluster: ClusterName,
-    /// The etcd cluster.
+    /// The ID of the etcd cluster, if the manifest records one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<ClusterId>,
-    /// The snapshot.
+    /// The snapshot ID.
     pub id: SnapshotId,
-    /// SHA-256 of its manifest.
+    /// The SHA-256 of the snapshot manifest.
     pub manifest_sha256: Sha256Digest,
-    /// When it was first seen.
+    /// The time at which this host first saw the snapshot.
     pub seen_at: DateTime<Utc>,
 }
 
-/// The archived changes of one history, as far as this machine has seen them. They have a file of
-/// their own: earlier versions would drop them from the others.
+/// The latest archived change of one timeline that this host has seen.
+///
+/// These records have their own file, because older etcdr versions would drop them when rewriting
+/// the other state files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenChanges {
-    /// The id of the repository: one that was made anew has none of them.
+    /// The repository ID. A reinitialized repository is not expected to contain these changes.
     pub repository_id: String,
-    /// The name in the repository.
+    /// The cluster name in the repository.
     pub cluster: ClusterName,
-    /// The history.
+    /// The ID of the timeline.
     pub history: HistoryId,
-    /// The snapshot that it begins with.
+    /// The snapshot that the timeline starts from.
     pub base: SnapshotId,
-    /// The last change.
+    /// The revision of the latest change.
     pub last: Revision,
-    /// When that was received.
+    /// The time at which the latest change was received.
     pub at: DateTime<Utc>,
-    /// Whether somebody has accepted here that some are missing: those that follow the snapshot
-    /// need not be there.
+    /// Whether the user has accepted missing changes on this host. If so, the changes immediately
+    /// after the base snapshot need not exist.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepted: bool,
 }
 
 impl SeenChanges {
-    /// The history and its beginning. One that is gone as a whole can leave its name to another.
+    /// Returns the timeline ID and the base snapshot. Both are needed to identify a timeline,
+    /// because the ID of a deleted timeline can be reused.
     #[must_use]
     pub const fn line(&self) -> (HistoryId, SnapshotId) {
         (self.history, self.base)
     }
 }
 
-/// A snapshot that is held.
+/// A snapshot that is protected from pruning by a hold.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HeldSnapshot {
-    /// The name in the repository.
+    /// The cluster name in the repository.
     pub cluster: ClusterName,
-    /// The snapshot.
+    /// The snapshot ID.
     pub id: SnapshotId,
 }
 
-/// What this machine has seen of snapshots.
+/// The snapshots and holds that this host has seen in a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
-    /// The newest one of each lineage.
+    /// The latest snapshot for each combination of cluster name and etcd cluster ID.
     pub newest: Vec<SeenSnapshot>,
-    /// Those that were held when it pruned last.
+    /// The snapshots that had a hold when this host last pruned the repository.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held: BTreeSet<HeldSnapshot>,
 }
 
 impl Seen {
-    /// Notes a snapshot; `false` when nothing newer was learned.
-    pub fn note(&mut self, one: SeenSnapshot) -> bool {
-        let same = |other: &&mut SeenSnapshot| {
-            (&other.cluster, other.cluster_id) == (&one.cluster, one.cluster_id)
+    /// Records `snapshot` as the latest of its etcd cluster. Returns `false` if the same or a newer
+    /// snapshot is already recorded.
+    pub fn note(&mut self, snapshot: SeenSnapshot) -> bool {
+        let is_same_cluster = |other: &&mut SeenSnapshot| {
+            (&other.cluster, other.cluster_id) == (&snapshot.cluster, snapshot.cluster_id)
         };
-        match self.newest.iter_mut().find(same) {
-            Some(known) if known.id >= one.id => return false,
-            Some(known) => *known = one,
-            None => self.newest.push(one),
+        match self.newest.iter_mut().find(is_same_cluster) {
+            Some(existing) if existing.id >= snapshot.id => return false,
+            Some(existing) => *existing = snapshot,
+            None => self.newest.push(snapshot),
         }
+
         if self.newest.len() > MAX_LINEAGES {
-            self.newest.sort_by_key(|one| std::cmp::Reverse(one.seen_at));
+            self.newest.sort_by_key(|entry| std::cmp::Reverse(entry.seen_at));
             self.newest.truncate(MAX_LINEAGES);
         }
         true
     }
 
-    /// Forgets snapshots; `false` when none was known.
+    /// Removes the given snapshots. Returns `false` if none of them was recorded.
     pub fn forget(&mut self, ids: &[SnapshotId]) -> bool {
-        let before = self.newest.len();
-        self.newest.retain(|one| !ids.contains(&one.id));
-        self.newest.len() < before
+        let old_len = self.newest.len();
+        self.newest.retain(|snapshot| !ids.contains(&snapshot.id));
+        self.newest.len() < old_len
     }
 
-    /// Those of a name.
+    /// Returns the recorded snapshots with the given cluster name.
     pub fn of<'a>(&'a self, cluster: &'a ClusterName) -> impl Iterator<Item = &'a SeenSnapshot> {
-        self.newest.iter().filter(move |one| one.cluster == *cluster)
+        self.newest.iter().filter(move |snapshot| snapshot.cluster == *cluster)
     }
 }
 
-/// The folder of one repository.
+/// The directory that contains this host's local state for one repository.
 #[derive(Debug, Clone)]
 pub struct StateFolder(PathBuf);
 
 impl StateFolder {
-    /// The folder of the repository at a URL. `endpoints` distinguish stores that have the same
-    /// URLs.
+    /// Returns the state directory, under `dir`, for the repository at `url`. `endpoints` contains
+    /// the endpoint variables, which distinguish storage backends that have the same URL.
     #[must_use]
     pub fn of(dir: &Path, url: &str, endpoints: &BTreeMap<&str, &str>) -> Self {
-        let mut name = url.to_owned();
+        let mut identifier = url.to_owned();
         for (variable, value) in endpoints {
-            name.push_str(&format!("\n{variable}={value}"));
+            identifier.push_str(&format!("\n{variable}={value}"));
         }
-        let name = Sha256Digest::of(name.as_bytes()).to_string();
+
+        let name = Sha256Digest::of(identifier.as_bytes()).to_string();
         Self(dir.join("repositories").join(name.get(..32).unwrap_or(&name)))
     }
 
-    /// A file or folder in it.
+    /// Returns the path of a file or subdirectory in this directory.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// The file of the pin.
+    /// Returns the path of the file that stores the pinned recipients.
     #[must_use]
     pub fn pin_file(&self) -> PathBuf {
         self.0.join("recipients.json")
     }
 
-    /// The pin; `None` when there is none.
+    /// Reads the pinned recipients. Returns `None` if none have been recorded.
     ///
     /// # Errors
-    /// When there is one that cannot be read.
+    /// Fails if the file exists but cannot be read or parsed.
     pub fn pin(&self) -> io::Result<Option<Pin>> {
         read(&self.pin_file())
     }
 
-    /// Writes the pin.
+    /// Replaces the pinned recipients.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn write_pin(&self, pin: &Pin) -> io::Result<()> {
         write(&self.pin_file(), pin)
     }
 
-    /// The folder in which changes of a cluster wait for the store.
+    /// Returns the directory in which a cluster's changes are buffered until they can be uploaded.
     #[must_use]
     pub fn stream(&self, cluster: &ClusterName) -> PathBuf {
         self.0.join("stream").join(cluster.as_str())
@@ -205,10 +216,11 @@ impl StateFolder {
         self.0.join("newest.json")
     }
 
-    /// The newest snapshots that were seen.
+    /// Reads the record of the latest snapshots and holds. Returns an empty record if there is
+    /// none.
     ///
     /// # Errors
-    /// When there is a file that cannot be read.
+    /// Fails if the file exists but cannot be read or parsed.
     pub fn seen(&self) -> io::Result<Seen> {
         Ok(read(&self.seen_file())?.unwrap_or_default())
     }
@@ -217,52 +229,57 @@ impl StateFolder {
         self.0.join("changes.json")
     }
 
-    /// The archived changes that were seen.
+    /// Reads the record of the latest archived change of each timeline.
     ///
     /// # Errors
-    /// When there is a file that cannot be read.
+    /// Fails if the file exists but cannot be read or parsed.
     pub fn changes(&self) -> io::Result<Vec<SeenChanges>> {
         Ok(read(&self.changes_file())?.unwrap_or_default())
     }
 
-    /// Remembers these archived changes, and none of before.
+    /// Replaces the record of archived changes.
     ///
     /// # Errors
-    /// When they cannot be written.
-    pub fn write_changes(&self, mut seen: Vec<SeenChanges>) -> io::Result<()> {
-        seen.sort_by_key(|one| std::cmp::Reverse(one.at));
-        seen.truncate(MAX_LINEAGES);
-        write(&self.changes_file(), &seen)
+    /// Fails if the file cannot be written.
+    pub fn write_changes(&self, mut timelines: Vec<SeenChanges>) -> io::Result<()> {
+        timelines.sort_by_key(|timeline| std::cmp::Reverse(timeline.at));
+        timelines.truncate(MAX_LINEAGES);
+        write(&self.changes_file(), &timelines)
     }
 
-    /// Changes what was seen, and writes it where something has changed. Another process that does
-    /// so at the same moment may be undone: it will see the snapshot again.
+    /// Applies `update` to the record of snapshots, and writes the record if `update` returns
+    /// `true`.
+    ///
+    /// A concurrent update by another process may be lost. That is harmless, because the other
+    /// process will see its snapshot again.
     ///
     /// # Errors
-    /// When it cannot be read or written.
-    pub fn change_seen(&self, change: impl FnOnce(&mut Seen) -> bool) -> io::Result<()> {
+    /// Fails if the file cannot be read or written.
+    pub fn change_seen(&self, update: impl FnOnce(&mut Seen) -> bool) -> io::Result<()> {
         let mut seen = self.seen()?;
-        if change(&mut seen) { write(&self.seen_file(), &seen) } else { Ok(()) }
+        if update(&mut seen) { write(&self.seen_file(), &seen) } else { Ok(()) }
     }
 }
 
-/// Reads a small file of JSON; `None` when there is none.
+/// Reads and parses a small JSON file. Returns `None` if the file does not exist.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    read_up_to(path, MAX_FILE)
+    read_up_to(path, MAX_FILE_BYTES)
 }
 
-/// The same for one of at most `limit` bytes.
+/// Reads and parses a JSON file of at most `limit` bytes. Returns `None` if the file does not
+/// exist.
 pub(crate) fn read_up_to<T: DeserializeOwned>(path: &Path, limit: u64) -> io::Result<Option<T>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
+
     let mut bytes = Vec::new();
     file.take(limit).read_to_end(&mut bytes)?;
     serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other)
 }
 
-/// Writes a small file of JSON in the place of an earlier one.
+/// Atomically writes `value` to a JSON file, replacing any existing file.
 pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut json = serde_json::to_vec_pretty(value)?;
     json.push(b'\n');
@@ -279,14 +296,14 @@ mod tests {
         Pin {
             url: "file:///r".to_owned(),
             repository_id: "1".to_owned(),
-            recipients: recipients.iter().map(|&one| one.to_owned()).collect(),
+            recipients: recipients.iter().map(|&recipient| recipient.to_owned()).collect(),
             pinned_at: DateTime::UNIX_EPOCH,
             signed_at: None,
             earlier: Vec::new(),
         }
     }
 
-    fn seen(cluster_id: u64, second: i64) -> SeenSnapshot {
+    fn seen_snapshot(cluster_id: u64, second: i64) -> SeenSnapshot {
         let time = DateTime::from_timestamp(second, 0).unwrap();
         SeenSnapshot {
             cluster: ClusterName::default(),
@@ -298,42 +315,55 @@ mod tests {
     }
 
     #[test]
-    fn files_are_whole_private_and_of_one_repository() {
+    fn pin_is_replaced_atomically_private_and_per_repository() {
         let dir = tempfile::tempdir().unwrap();
-        let none = BTreeMap::new();
-        let at = |url| StateFolder::of(dir.path(), url, &none);
-        let (one, other) = (at("s3://a"), at("s3://b"));
-        assert_eq!(one.pin().unwrap(), None);
-        one.write_pin(&pin(&["age1a"])).unwrap();
-        one.write_pin(&pin(&["age1b"])).unwrap();
-        assert_eq!(one.pin().unwrap(), Some(pin(&["age1b"])));
-        assert_eq!(other.pin().unwrap(), None);
-        let elsewhere = BTreeMap::from([("AWS_ENDPOINT", "https://other")]);
-        assert_eq!(StateFolder::of(dir.path(), "s3://a", &elsewhere).pin().unwrap(), None);
-        let file = one.pin_file();
+        let no_endpoints = BTreeMap::new();
+        let folder_for = |url| StateFolder::of(dir.path(), url, &no_endpoints);
+        let first = folder_for("s3://a");
+        let second = folder_for("s3://b");
+
+        assert_eq!(first.pin().unwrap(), None);
+        first.write_pin(&pin(&["age1a"])).unwrap();
+        first.write_pin(&pin(&["age1b"])).unwrap();
+        assert_eq!(first.pin().unwrap(), Some(pin(&["age1b"])));
+        assert_eq!(second.pin().unwrap(), None);
+
+        let other_endpoint = BTreeMap::from([("AWS_ENDPOINT", "https://other")]);
+        assert_eq!(StateFolder::of(dir.path(), "s3://a", &other_endpoint).pin().unwrap(), None);
+
+        let file = first.pin_file();
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        let folder = file.parent().unwrap();
-        assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, 0o700);
-        assert_eq!(std::fs::read_dir(folder).unwrap().count(), 1, "nothing is left beside it");
+        let parent = file.parent().unwrap();
+        assert_eq!(parent.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(std::fs::read_dir(parent).unwrap().count(), 1, "nothing is left beside it");
+
         std::fs::write(&file, "{").unwrap();
-        assert!(one.pin().is_err(), "one that cannot be read is not none");
+        assert!(first.pin().is_err(), "one that cannot be read is not none");
     }
 
     #[test]
-    fn only_newer_snapshots_of_a_lineage_take_the_place_of_what_was_seen() {
-        let mut all = Seen::default();
-        assert!(all.note(seen(1, 10)) && all.note(seen(2, 5)) && all.note(seen(1, 11)));
-        assert!(!all.note(seen(1, 10)) && !all.note(seen(1, 11)));
-        assert_eq!(all.newest, [seen(1, 11), seen(2, 5)]);
-        assert!(all.forget(&[seen(1, 11).id]) && !all.forget(&[seen(1, 11).id]));
+    fn only_a_newer_snapshot_replaces_the_recorded_one() {
+        let mut seen = Seen::default();
+        assert!(
+            seen.note(seen_snapshot(1, 10))
+                && seen.note(seen_snapshot(2, 5))
+                && seen.note(seen_snapshot(1, 11))
+        );
+        assert!(!seen.note(seen_snapshot(1, 10)) && !seen.note(seen_snapshot(1, 11)));
+        assert_eq!(seen.newest, [seen_snapshot(1, 11), seen_snapshot(2, 5)]);
+
+        assert!(
+            seen.forget(&[seen_snapshot(1, 11).id]) && !seen.forget(&[seen_snapshot(1, 11).id])
+        );
+
         for id in 0..1_000 {
-            all.note(seen(id, i64::try_from(id).unwrap()));
+            seen.note(seen_snapshot(id, i64::try_from(id).unwrap()));
         }
-        assert_eq!(all.newest.len(), MAX_LINEAGES, "bounded");
+        assert_eq!(seen.newest.len(), MAX_LINEAGES, "bounded");
     }
 
     #[test]
-    fn a_pin_remembers_what_counted_before() {
+    fn pin_keeps_earlier_recipient_lists() {
         let third = pin(&["a"]).followed_by(pin(&["b"])).followed_by(pin(&["a"]));
         assert_eq!(third.earlier, [["b".to_owned()]]);
     }

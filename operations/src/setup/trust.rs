@@ -1,10 +1,12 @@
-//! Whether a repository is what this machine knows it to be. Whoever can write to the store can
-//! change `etcdr.json`, and delete the newest snapshots; neither goes unnoticed here.
+//! Detects tampering by comparing a repository with this host's local state.
 //!
-//! [`recipients`] decides whom new images are encrypted to, and never stops a snapshot for what it
-//! finds: it goes on with the list that is known, and says so. [`memory`] remembers the newest
-//! snapshot of each lineage. `known` holds what was read of a cluster, so that decisions over it
-//! are pure functions, here and in [`crate::archive`].
+//! An attacker with write access to the storage backend can modify `etcdr.json` or delete the
+//! latest snapshots. This module detects both.
+//!
+//! [`recipients`] chooses the recipients for new snapshots. An unexpected change does not stop a
+//! snapshot: the recorded recipients are used, and a warning is returned. [`memory`] records the
+//! latest snapshot of each etcd cluster. `known` caches the objects read from a repository, so that
+//! decisions here and in [`crate::archive`] can be pure functions.
 
 use std::io;
 
@@ -28,18 +30,19 @@ pub use endorsement::{check_before_signing, record_former_id};
 #[doc(hidden)]
 pub use memory as newest;
 
-/// Whom images are encrypted to, and what is to be said of it.
+/// The recipients chosen for new snapshots, with any notices about the choice.
 #[derive(Debug, Clone)]
 pub struct Chosen {
-    /// The recipients; `None`: images are not encrypted.
+    /// The recipients, or `None` if snapshots are not encrypted.
     pub recipients: Option<Recipients>,
-    /// Why these.
+    /// The reason why these recipients are trusted.
     pub anchor: Anchor,
-    /// How `etcdr.json` differs from what is known: needs a look.
+    /// The difference between `etcdr.json` and the local state, if any. A difference needs
+    /// attention.
     pub change: Option<Change>,
-    /// The same for people, with what to do.
+    /// A warning with advice, if `etcdr.json` has changed or looks suspicious.
     pub warning: Option<String>,
-    /// What follows from how this machine is set up.
+    /// A note about this host's local state, for example that it cannot be written.
     pub note: Option<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
@@ -47,33 +50,36 @@ pub struct Chosen {
 
 etcdr_schemas::has_notices!(Chosen { warning: Warning, note: Note });
 
-/// Decides whom new images of a repository are encrypted to, and remembers it.
+/// Chooses the recipients for new snapshots, and records them in the local state.
 ///
 /// # Errors
-/// Recipients that cannot be used, and [`etcdr_repository::Error::UntrustedRecipients`] where
-/// nobody knows whom.
+/// Fails if a recipient is invalid. Returns [`etcdr_repository::Error::UntrustedRecipients`] if
+/// there is no trustworthy recipient list.
 pub async fn recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<Chosen, Error> {
-    let weighed = weigh(settings, repository, now).await?;
-    let written = weighed.keep();
-    weighed.choose(Some(written))
+    let assessment = weigh(settings, repository, now).await?;
+    let write_result = assessment.write_pin();
+    assessment.into_choice(Some(write_result))
 }
 
-/// Whom images are encrypted to, as far as this machine knows it without the store.
+/// Returns the recipients from the configuration or the local state, without accessing the
+/// repository. `None` means that snapshots are not encrypted.
 ///
 /// # Errors
-/// [`etcdr_repository::Error::UntrustedRecipients`] where it does not.
+/// Returns [`etcdr_repository::Error::UntrustedRecipients`] if no recipients are configured and
+/// this host has no record of the repository.
 pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error> {
     if let Some(configured) = settings.recipients()? {
         return Ok(Some(configured));
     }
+
     let pin = settings.state()?.and_then(|folder| folder.pin().ok().flatten());
     match pin.map(|pin| pin.recipients) {
-        Some(texts) if texts.is_empty() => Ok(None),
-        Some(texts) => Ok(Some(Recipients::parse(&texts)?)),
+        Some(pinned) if pinned.is_empty() => Ok(None),
+        Some(pinned) => Ok(Some(Recipients::parse(&pinned)?)),
         None => {
             let reason = "this host has not used the repository before".to_owned();
             Err(etcdr_repository::Error::UntrustedRecipients { reason }.into())
@@ -81,50 +87,54 @@ pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error
     }
 }
 
-/// The same, without anything being remembered.
+/// Chooses the recipients like [`recipients`], but does not update the local state.
 ///
 /// # Errors
-/// As [`recipients`].
+/// Returns the same errors as [`recipients`].
 pub async fn look(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<Chosen, Error> {
-    weigh(settings, repository, now).await?.choose(None)
+    weigh(settings, repository, now).await?.into_choice(None)
 }
 
-/// What is known of whom images are encrypted to, and what was decided.
+/// The evidence about a repository's recipients, and the decision based on it.
 pub struct Weighed {
-    /// What `etcdr.json` says.
+    /// The repository ID and the recipients in `etcdr.json`.
     pub listed: Listed,
-    /// Who has signed it.
+    /// The result of verifying the signature of `etcdr.json`.
     pub signature: InfoSignature,
-    /// What this machine knows.
+    /// This host's local state for the repository.
     pub kept: Kept,
-    /// What follows.
+    /// The decision on which recipients to use.
     pub decision: Decision,
-    /// Why the list needs a look, where this machine knows nothing of the repository.
-    distrust: Option<Notice>,
+    /// A warning that the recipient list looks suspicious. Only set if this host has no record of
+    /// the repository.
+    first_use_warning: Option<Notice>,
     folder: Option<StateFolder>,
+    /// The recipients in the configuration, which take precedence over all other sources.
     configured: Option<Recipients>,
 }
 
-/// Weighs what is known. Nothing is written.
+/// Gathers the evidence about the repository's recipients and decides which to use, without writing
+/// anything.
 ///
 /// # Errors
-/// As [`recipients`].
+/// Returns the same errors as [`recipients`].
 pub async fn weigh(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<Weighed, Error> {
     let configured = settings.recipients()?;
-    let listed = listed(repository);
+    let listed = listed_recipients(repository);
     let signature = match &configured {
-        // It is not asked: nothing depends on it.
+        // Configured recipients do not depend on the signature, so skip reading it.
         Some(_) => InfoSignature::Absent,
-        None => signature(settings, repository).await?,
+        None => verify_info_signature(settings, repository).await?,
     };
+
     let folder = settings.state()?;
     let kept = match &folder {
         None => Kept::Nowhere,
@@ -134,25 +144,33 @@ pub async fn weigh(
             Err(error) => Kept::Unreadable(format!("{}: {error}", folder.pin_file().display())),
         },
     };
-    let texts = configured.as_ref().map(Recipients::texts).unwrap_or_default();
-    let decided = recipients::decide(texts, &listed, &signature, &kept, now);
-    let decision = decided.map_err(|recipients::Untrusted(reason)| {
+
+    let configured_list = configured.as_ref().map(Recipients::texts).unwrap_or_default();
+    let result = recipients::decide(configured_list, &listed, &signature, &kept, now);
+    let decision = result.map_err(|recipients::Untrusted(reason)| {
         etcdr_repository::Error::UntrustedRecipients { reason }
     })?;
-    let distrust = match decision.anchor {
+
+    let first_use_warning = match decision.anchor {
         Anchor::Configuration | Anchor::Pin => None,
         _ if matches!(kept, Kept::Pin(_)) => None,
         Anchor::Signature | Anchor::FirstUse | Anchor::Nothing => {
             let cluster = &settings.config.cluster;
-            first_use::distrust(repository, cluster, &listed, &signature, now).await?
+            first_use::check_recipients(repository, cluster, &listed, &signature, now).await?
         }
     };
-    Ok(Weighed { listed, signature, kept, decision, distrust, folder, configured })
+
+    Ok(Weighed { listed, signature, kept, decision, first_use_warning, folder, configured })
 }
 
-/// Who has signed `etcdr.json`. With an operator's key, nobody else counts, and one that he has not
-/// signed is not believed by who knows nothing else.
-async fn signature(settings: &Settings, repository: &Repository) -> Result<InfoSignature, Error> {
+/// Verifies the signature of `etcdr.json`.
+///
+/// If an operator key is configured, only that key is accepted. A missing signature then counts as
+/// invalid, so that a host without local state does not trust the file.
+async fn verify_info_signature(
+    settings: &Settings,
+    repository: &Repository,
+) -> Result<InfoSignature, Error> {
     let Some(operator) = settings.operator_key()? else {
         return Ok(repository.info_signature(settings.signing_key()?.as_ref()).await?);
     };
@@ -164,10 +182,10 @@ async fn signature(settings: &Settings, repository: &Repository) -> Result<InfoS
     })
 }
 
-/// Whether a key may sign whom all machines encrypt to.
+/// Checks that `signer` is allowed to sign the recipient list that all hosts use.
 ///
 /// # Errors
-/// [`Error::NotOperator`] where an operator's key is configured, and this is another one.
+/// Returns [`Error::NotOperator`] if an operator key is configured and `signer` does not match it.
 pub fn check_operator(settings: &Settings, signer: Option<&SigningKey>) -> Result<(), Error> {
     let Some(operator) = settings.operator_key()? else { return Ok(()) };
     match signer.map(|signer| signer.check_matches(&operator)) {
@@ -176,20 +194,22 @@ pub fn check_operator(settings: &Settings, signer: Option<&SigningKey>) -> Resul
     }
 }
 
-/// Lists of recipients that an audit believes.
+/// The recipient lists that an audit accepts as legitimate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustedRecipients {
-    /// The one that counts now, and those that did before; none where nothing vouches for any.
+    /// The current list, followed by earlier lists. Empty if no list can be authenticated.
     pub lists: Vec<Vec<String>>,
-    /// Why `etcdr.json` is not believed.
+    /// The reason why `etcdr.json` is not trusted, if any.
     pub distrust: Option<String>,
 }
 
 impl TrustedRecipients {
-    /// Those that this machine can vouch for.
+    /// Loads the lists that this host can authenticate from its configuration, its local state or a
+    /// signature.
     ///
     /// # Errors
-    /// As [`recipients`], but for a list that nobody can be trusted with: that is a doubt.
+    /// Returns the same errors as [`recipients`], except that an untrusted list is reported in the
+    /// `distrust` field.
     pub async fn of(
         settings: &Settings,
         repository: &Repository,
@@ -204,6 +224,7 @@ impl TrustedRecipients {
         if matches!(decision.anchor, Anchor::FirstUse | Anchor::Nothing) {
             return Ok(Self::default());
         }
+
         let mut lists = vec![decision.recipients];
         if let Kept::Pin(pin) = kept {
             lists.extend(std::iter::once(pin.recipients).filter(|list| !list.is_empty()));
@@ -213,51 +234,64 @@ impl TrustedRecipients {
     }
 }
 
-/// What `etcdr.json` says.
-fn listed(repository: &Repository) -> Listed {
+/// Returns the repository ID and the recipients in `etcdr.json`.
+fn listed_recipients(repository: &Repository) -> Listed {
     let info = repository.info();
-    // As people write them: with or without a comment.
+    // Normalize the recipients, which users may write with or without a comment.
     let parsed = Recipients::parse(&info.recipients).ok();
     let recipients = parsed.map_or_else(|| info.recipients.clone(), |list| list.texts().to_vec());
-    let (url, repository_id) = (repository.location().to_string(), info.repository_id.clone());
-    Listed { url, repository_id, recipients }
+
+    Listed {
+        url: repository.location().to_string(),
+        repository_id: info.repository_id.clone(),
+        recipients,
+    }
 }
 
 impl Weighed {
-    /// Remembers what was decided.
-    fn keep(&self) -> io::Result<()> {
+    /// Writes the decision's pin to the local state, if there is a new pin and a state directory.
+    fn write_pin(&self) -> io::Result<()> {
         let (Some(folder), Some(pin)) = (&self.folder, &self.decision.pin) else { return Ok(()) };
         folder.write_pin(pin)
     }
 
-    /// `written` is how it went to remember it; `None` where nothing was to be.
-    fn choose(self, written: Option<io::Result<()>>) -> Result<Chosen, Error> {
+    /// Converts the decision to recipients and notices. `write_result` is the result of
+    /// [`Self::write_pin`], or `None` if no write was attempted.
+    fn into_choice(self, write_result: Option<io::Result<()>>) -> Result<Chosen, Error> {
         let Self { listed, decision, configured, .. } = &self;
-        let plain_by_itself =
+        let is_unencrypted =
             decision.recipients == listed.recipients && listed.recipients.is_empty();
         let recipients = match (configured, decision.recipients.as_slice()) {
             (Some(configured), _) => Some(configured.clone()),
             (None, []) => None,
-            (None, texts) => Some(Recipients::parse(texts)?),
+            (None, list) => Some(Recipients::parse(list)?),
         };
-        let note = self.note(written.as_ref(), plain_by_itself);
-        let warning = decision.change.as_ref().map(|change| self.warning(change));
-        let warning = warning.or_else(|| self.distrust.clone());
-        let (anchor, change) = (decision.anchor, decision.change.clone());
-        let chosen =
-            Chosen { recipients, anchor, change, warning: None, note: None, notices: Vec::new() };
-        Ok(chosen.with_notices(warning).with_notices(note))
+
+        let note = self.local_state_note(write_result.as_ref(), is_unencrypted);
+        let warning = decision.change.as_ref().map(|change| self.change_warning(change));
+        let warning = warning.or_else(|| self.first_use_warning.clone());
+
+        let choice = Chosen {
+            recipients,
+            anchor: decision.anchor,
+            change: decision.change.clone(),
+            warning: None,
+            note: None,
+            notices: Vec::new(),
+        };
+        Ok(choice.with_notices(warning).with_notices(note))
     }
 
-    fn warning(&self, change: &Change) -> Notice {
-        let used = match self.decision.recipients.as_slice() {
+    /// Returns the warning that `etcdr.json` differs from the local state, with advice.
+    fn change_warning(&self, change: &Change) -> Notice {
+        let outcome = match self.decision.recipients.as_slice() {
             [] => "New snapshots remain unencrypted, as recorded on this host".to_owned(),
             list => format!("New snapshots are still encrypted only to {}", list.join(", ")),
         };
-        let next = if change.is_of_content() {
+        let advice = if change.is_of_content() {
             message![
                 "If you made this change, accept it on this host with ",
-                accepting(&self.listed, change),
+                accept_command(&self.listed, change),
                 ". Otherwise, check who has write access to the repository."
             ]
         } else {
@@ -267,39 +301,46 @@ impl Weighed {
                 "."
             ]
         };
+
         NoticeKind::RepositoryChanged.with(message![
             format!(
                 "the repository's etcdr.json differs from the version recorded on this host: \
-                 {change}. {used}. "
+                 {change}. {outcome}. "
             ),
-            next
+            advice
         ])
     }
 
-    /// What follows from how this machine is set up; silent where nothing does.
-    fn note(&self, written: Option<&io::Result<()>>, plain: bool) -> Option<Notice> {
+    /// Returns a note if the repository is used for the first time, or if this host's local state
+    /// is missing or unusable.
+    fn local_state_note(
+        &self,
+        write_result: Option<&io::Result<()>>,
+        is_unencrypted: bool,
+    ) -> Option<Notice> {
         let file = self.folder.as_ref().map(|folder| folder.pin_file().display().to_string());
         let file = file.unwrap_or_default();
-        match (&self.kept, self.decision.anchor, written) {
+
+        match (&self.kept, self.decision.anchor, write_result) {
             (_, Anchor::Configuration, _) => None,
             (_, _, Some(Err(error))) => Some(NoticeKind::StateNotWritten.with(format!(
                 "cannot record the repository's recipients in the local state: {error}. This host \
                  will not detect changes to etcdr.json; set repository.recipients to pin the \
                  recipients instead"
             ))),
-            (Kept::Unreadable(why), ..) => Some(NoticeKind::StateUnreadable.with(format!(
-                "cannot read the local state for this repository ({why}), so this host will not \
+            (Kept::Unreadable(reason), ..) => Some(NoticeKind::StateUnreadable.with(format!(
+                "cannot read the local state for this repository ({reason}), so this host will not \
                  detect changes to etcdr.json. Delete that file to reset the local state, or set \
                  repository.recipients"
             ))),
-            (Kept::Nowhere, Anchor::Nothing, _) if !plain => {
+            (Kept::Nowhere, Anchor::Nothing, _) if !is_unencrypted => {
                 Some(NoticeKind::StateNoDirectory.with(
                     "the recipients come only from the repository's etcdr.json, and this host \
                      cannot detect changes to that file because it has no state directory. Set \
                      repository.recipients or agent.state_dir",
                 ))
             }
-            (Kept::Nothing, Anchor::FirstUse, Some(Ok(()))) if !plain => {
+            (Kept::Nothing, Anchor::FirstUse, Some(Ok(()))) if !is_unencrypted => {
                 let recipients = self.decision.recipients.join(", ");
                 Some(NoticeKind::RepositoryFirstUse.with(format!(
                     "first use of this repository on this host: snapshots will be encrypted to \
@@ -311,8 +352,9 @@ impl Weighed {
     }
 }
 
-/// The command that accepts what `etcdr.json` says now, by name.
-fn accepting(listed: &Listed, change: &Change) -> SuggestedCommand {
+/// Builds the command that accepts the current contents of `etcdr.json`, naming each value
+/// explicitly.
+fn accept_command(listed: &Listed, change: &Change) -> SuggestedCommand {
     let mut command = Subcommand::RepositoryAccept.command();
     if listed.recipients.is_empty() {
         command = command.args(["--no-encryption"]);
@@ -327,67 +369,75 @@ fn accepting(listed: &Listed, change: &Change) -> SuggestedCommand {
     command
 }
 
-/// Whom a new repository's images are encrypted to, as the person who made it said: remembered at
-/// once, so that nobody can be first.
+/// Records the recipients of a newly created repository in the local state. Doing so immediately
+/// prevents an attacker from changing them before their first use.
 ///
 /// # Errors
-/// When it cannot be remembered.
+/// Fails if the local state cannot be written.
 pub fn pin_new(
     settings: &Settings,
     repository: &Repository,
-    signed: bool,
+    is_signed: bool,
     now: DateTime<Utc>,
 ) -> Result<(), Error> {
     let Some(folder) = settings.state()? else { return Ok(()) };
-    let Listed { url, repository_id, recipients } = listed(repository);
-    let signed_at = signed.then_some(now);
+    let Listed { url, repository_id, recipients } = listed_recipients(repository);
+    let signed_at = is_signed.then_some(now);
     let pin =
         Pin { url, repository_id, recipients, pinned_at: now, signed_at, earlier: Vec::new() };
-    let what = || format!("cannot write {}", folder.pin_file().display());
-    folder.write_pin(&pin).map_err(|source| Error::Local { what: what(), source })
+
+    folder.write_pin(&pin).map_err(|source| Error::Local {
+        what: format!("cannot write {}", folder.pin_file().display()),
+        source,
+    })
 }
 
-/// What a person accepts by name.
+/// The contents of `etcdr.json` that the user explicitly accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Accepted {
-    /// All recipients; none: images are not encrypted.
+    /// The complete recipient list. An empty list means that snapshots are not encrypted.
     pub recipients: Vec<String>,
-    /// The id of the repository, where it is another one than before.
+    /// The repository ID, which is required if it has changed.
     pub repository_id: Option<String>,
 }
 
-/// Why a change was not accepted.
+/// The reason why a change to `etcdr.json` was not accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotAccepted {
-    /// `etcdr.json` says something else by now, or always did.
+    /// The recipients in `etcdr.json` differ from those that the user named.
     Differs {
-        /// What it says.
+        /// The recipients in `etcdr.json`.
         listed: Vec<String>,
     },
-    /// The repository has another id than is known, which was not named.
+    /// The repository ID differs from the one that the user named or, if none was named, from the
+    /// recorded one.
     OtherId {
-        /// The id that it has.
+        /// The repository's current ID.
         found: String,
     },
-    /// It cannot be remembered.
+    /// The local state could not be written. Contains the error message.
     Unwritten(String),
-    /// There is no folder to remember it in.
+    /// This host has no state directory.
     Nowhere,
 }
 
-/// Remembers what `etcdr.json` says now, where that is exactly what was named: what is accepted
-/// must not change between the look and the command. Returns the pin before.
+/// Records the current contents of `etcdr.json` in the local state, and returns the previous pin.
+///
+/// The contents must match `accepted` exactly, so that they cannot change between the user's review
+/// and this call.
 ///
 /// # Errors
-/// Store and files, outside; [`NotAccepted`] inside.
+/// The outer error is a storage or file error. The inner [`NotAccepted`] explains why nothing was
+/// recorded.
 pub async fn accept(
     settings: &Settings,
     repository: &Repository,
     accepted: &Accepted,
     now: DateTime<Utc>,
 ) -> Result<Result<Option<Pin>, NotAccepted>, Error> {
-    let listed = listed(repository);
+    let listed = listed_recipients(repository);
     let Some(folder) = settings.state()? else { return Ok(Err(NotAccepted::Nowhere)) };
+
     let sorted = |list: &[String]| {
         let mut list = list.to_vec();
         list.sort_unstable();
@@ -397,27 +447,31 @@ pub async fn accept(
     if sorted(&listed.recipients) != sorted(&accepted.recipients) {
         return Ok(Err(NotAccepted::Differs { listed: listed.recipients }));
     }
-    // What cannot be read is what is replaced.
-    let before = folder.pin().unwrap_or_default();
-    let known = before.as_ref().map(|pin| &pin.repository_id);
-    let named = accepted.repository_id.as_ref();
-    let found = &listed.repository_id;
-    if named.is_some_and(|named| named != found)
-        || (named.is_none() && known.is_some_and(|known| known != found))
+
+    // An unreadable pin is simply replaced.
+    let previous_pin = folder.pin().unwrap_or_default();
+    let pinned_id = previous_pin.as_ref().map(|pin| &pin.repository_id);
+    let accepted_id = accepted.repository_id.as_ref();
+    let current_id = &listed.repository_id;
+    if accepted_id.is_some_and(|id| id != current_id)
+        || (accepted_id.is_none() && pinned_id.is_some_and(|id| id != current_id))
     {
-        return Ok(Err(NotAccepted::OtherId { found: found.clone() }));
+        return Ok(Err(NotAccepted::OtherId { found: current_id.clone() }));
     }
-    let signed = signature(settings, repository).await?;
-    let signed_at = match signed {
+
+    let signature = verify_info_signature(settings, repository).await?;
+    let signed_at = match signature {
         InfoSignature::Good { signed_at } => Some(signed_at),
         InfoSignature::Absent | InfoSignature::Bad { .. } => None,
     };
     let Listed { url, repository_id, recipients } = listed;
-    let fresh =
+    let new_pin =
         Pin { url, repository_id, recipients, pinned_at: now, signed_at, earlier: Vec::new() };
-    let pin = before.as_ref().map_or(fresh.clone(), |before| before.followed_by(fresh));
+    let pin =
+        previous_pin.as_ref().map_or(new_pin.clone(), |previous| previous.followed_by(new_pin));
+
     Ok(match folder.write_pin(&pin) {
-        Ok(()) => Ok(before),
+        Ok(()) => Ok(previous_pin),
         Err(error) => Err(NotAccepted::Unwritten(error.to_string())),
     })
 }

@@ -1,74 +1,87 @@
-//! Tries whether the store keeps the condition "only where there is none" of a write: claims and
-//! manifests rest on it. What `init` found out can change, by a new version of the store, or by a
-//! gateway before it.
+//! Tests whether the storage backend supports conditional writes (create only if absent).
+//!
+//! Locks and manifests depend on conditional writes. The result that `init` recorded can become
+//! outdated if the storage backend is upgraded or a gateway is placed in front of it.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Claim, Error, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage};
 
-/// The schedule under which the store is tried; no user's can be named so.
+/// The schedule name under which test locks are written. It is not a valid name for a user's
+/// schedule.
 const PROBE_SCHEDULE: &str = "_check";
 
-/// Who tries it.
+/// The identity of the process that writes a test lock.
 #[derive(Debug, Clone, Copy)]
 pub struct By<'a> {
-    /// Random text of this run.
+    /// The random ID of this process.
     pub instance: &'a str,
-    /// Its name.
+    /// The agent name to record in the lock.
     pub agent: &'a str,
 }
 
-/// What was found.
+/// The result of a conditional write test.
 #[derive(Debug)]
 pub struct Probed {
-    /// Whether the second of two writes of one key was refused.
+    /// Whether the condition was enforced: the second write of the same object was rejected.
     pub kept: bool,
-    /// When the first one was written, by the store's clock.
+    /// The time at which the test object was written, according to the storage backend's clock.
     pub stored_at: Option<DateTime<Utc>>,
-    /// Whether it could be deleted.
+    /// The result of deleting the test object.
     pub deleted: Result<(), Error>,
 }
 
-/// Writes one key twice, and deletes it.
+/// Tests conditional writes by writing the same lock object twice, and then deletes the object.
 ///
 /// # Errors
-/// [`Error::Store`] when the store refuses or does not answer: nothing was found out.
+/// Returns [`Error::Store`] if the storage backend denies a request or is unreachable. The test is
+/// inconclusive in that case.
 pub async fn probe(
     repository: &Repository,
     cluster: &ClusterName,
-    by: By<'_>,
+    writer: By<'_>,
     now: DateTime<Utc>,
 ) -> Result<Probed, Error> {
-    let slot = slot(cluster, by.instance, now);
+    let slot = slot(cluster, writer.instance, now);
     let newest = repository.newest_claim(&slot).await;
     let number = newest.ok().flatten().map_or(0, |claim| claim.number + 1);
-    let record = |instance: &str| record(instance, by.agent, now);
-    let first = repository.write_claim(&slot, number, &record(by.instance)).await?;
-    // Without a look before it: this is about the store and not about etcdr.
-    let second = repository.write_claim_blindly(&slot, number, &record("another")).await;
-    let refused = second.as_ref().err().and_then(Error::store_fault);
-    // A store that cannot do it keeps nothing, and there is no more to it.
-    let lacks = refused.is_some_and(StoreFault::lacks_condition);
-    let second = if lacks { false } else { second? };
-    let found = repository.newest_claim(&slot).await?;
+
+    let lock_record = |instance: &str| record(instance, writer.agent, now);
+    let first_succeeded =
+        repository.write_claim(&slot, number, &lock_record(writer.instance)).await?;
+    // Skip etcdr's own existence check, so that only the storage backend is tested.
+    let second_write = repository.write_claim_blindly(&slot, number, &lock_record("another")).await;
+
+    // A backend that rejects the condition as unsupported fails the test, but that is not an error.
+    let fault = second_write.as_ref().err().and_then(Error::store_fault);
+    let is_unsupported = fault.is_some_and(StoreFault::lacks_condition);
+    let second_succeeded = if is_unsupported { false } else { second_write? };
+
+    let stored = repository.newest_claim(&slot).await?;
     Ok(Probed {
-        kept: !lacks && is_kept(first, second, found.as_ref(), by.instance),
-        stored_at: found.map(|claim| claim.stored_at),
+        kept: !is_unsupported
+            && is_condition_enforced(
+                first_succeeded,
+                second_succeeded,
+                stored.as_ref(),
+                writer.instance,
+            ),
+        stored_at: stored.map(|claim| claim.stored_at),
         deleted: repository.delete_claim(&slot, number).await,
     })
 }
 
-/// Where a run writes to try the store.
+/// Returns the lock slot in which the process `instance` writes its test locks.
 pub(crate) fn slot(cluster: &ClusterName, instance: &str, now: DateTime<Utc>) -> Slot {
     Slot {
         lineage: Lineage { name: cluster.clone(), cluster_id: None },
         schedule: PROBE_SCHEDULE.to_owned(),
-        tick: now - own_second(instance),
+        tick: now - instance_offset(instance),
     }
 }
 
-/// What it writes there: a claim of nothing.
+/// Returns the contents of a test lock: a completed run without any snapshots.
 pub(crate) fn record(instance: &str, agent: &str, now: DateTime<Utc>) -> ClaimRecord {
     ClaimRecord {
         instance: instance.to_owned(),
@@ -79,15 +92,24 @@ pub(crate) fn record(instance: &str, agent: &str, now: DateTime<Utc>) -> ClaimRe
     }
 }
 
-/// Several agents may start, and try, at once: each has a key of its own, within a day.
-fn own_second(instance: &str) -> TimeDelta {
-    let number =
+/// Derives an offset of less than a day from the instance ID, so that agents that run the test at
+/// the same time use different object keys.
+fn instance_offset(instance: &str) -> TimeDelta {
+    let hash =
         instance.bytes().fold(0u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(u32::from(byte)));
-    TimeDelta::seconds(i64::from(number % 86_400))
+    TimeDelta::seconds(i64::from(hash % 86_400))
 }
 
-fn is_kept(first: bool, second: bool, found: Option<&Claim>, instance: &str) -> bool {
-    first && !second && found.is_some_and(|claim| claim.record.instance == instance)
+/// Returns `true` if only the first write succeeded and the stored lock belongs to `instance`.
+fn is_condition_enforced(
+    first_succeeded: bool,
+    second_succeeded: bool,
+    stored: Option<&Claim>,
+    instance: &str,
+) -> bool {
+    first_succeeded
+        && !second_succeeded
+        && stored.is_some_and(|claim| claim.record.instance == instance)
 }
 
 #[cfg(test)]
@@ -95,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_two_writes_show_is_weighed() {
+    fn condition_is_enforced_only_if_the_first_write_wins() {
         let claim = |instance: &str| Claim {
             number: 0,
             stored_at: DateTime::UNIX_EPOCH,
@@ -114,10 +136,12 @@ mod tests {
             (true, true, "me", false),
             (false, false, "another", false),
         ];
-        for (first, second, found, want) in cases {
-            let kept = is_kept(first, second, Some(&claim(found)), "me");
-            assert_eq!(kept, want, "{first} {second} {found}");
+
+        for (first, second, stored_instance, expected) in cases {
+            let is_enforced =
+                is_condition_enforced(first, second, Some(&claim(stored_instance)), "me");
+            assert_eq!(is_enforced, expected, "{first} {second} {stored_instance}");
         }
-        assert!(!is_kept(true, false, None, "me"), "what was written is not there");
+        assert!(!is_condition_enforced(true, false, None, "me"), "what was written is not there");
     }
 }

@@ -13,9 +13,9 @@ use tokio::time::{Instant, timeout};
 use super::Settings;
 use crate::Error;
 
-/// The time that a repository gets for a whole query.
+/// The timeout for a whole query on one repository.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time that a secondary repository gets for its first response while a user is waiting.
+/// The timeout for opening a secondary repository while a user is waiting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time for which a failed request is retried. It is shorter than [`CONNECT_TIMEOUT`], so that
 /// the cause of a failure is reported instead of the timeout.
@@ -49,46 +49,51 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
     query: impl Fn(Repository) -> F,
 ) -> Vec<(String, Result<T, Error>)> {
     let query = &query;
-    let replies = settings.config.copies().map(|copy| async move {
+    let replies = settings.config.copies().map(|replica| async move {
         let reply = async {
             // Progress messages about retries would look like trouble with the primary repository.
-            let secondary = Settings { watch: StoreWatch::default(), ..settings.at(&copy.name)? };
+            let secondary =
+                Settings { watch: StoreWatch::default(), ..settings.at(&replica.name)? };
             let repository = connect(&secondary, CONNECT_TIMEOUT).await?;
             let result = timeout(QUERY_TIMEOUT, query(repository)).await;
-            result.unwrap_or_else(|_| Err(give_up(&secondary)))
+            result.unwrap_or_else(|_| Err(mark_unreachable(&secondary)))
         };
-        (copy.name.clone(), reply.await)
+        (replica.name.clone(), reply.await)
     });
     join_all(replies).await
 }
 
-/// Opens the repository of the settings, giving up early enough for a failover.
+/// Opens the repository that `settings` selects. Returns `None` on failure, early enough to fail
+/// over to a secondary repository.
 pub(crate) async fn open_primary(settings: &Settings) -> Option<Repository> {
     connect(settings, QUERY_TIMEOUT).await.ok()
 }
 
-async fn connect(settings: &Settings, limit: Duration) -> Result<Repository, Error> {
+/// Opens the repository within `open_timeout`. Fails immediately if it was recently unreachable.
+async fn connect(settings: &Settings, open_timeout: Duration) -> Result<Repository, Error> {
     let name = settings.config.repository.called();
     if settings.unreachable.contains(name) {
         return Err(Error::NoResponse);
     }
 
-    match timeout(limit, open_briefly(settings.clone())).await {
+    match timeout(open_timeout, open_with_short_retries(settings.clone())).await {
         Ok(Err(error)) if !error.is_permanent() => {
             settings.unreachable.insert(name);
             Err(error)
         }
         Ok(opened) => opened,
-        Err(_) => Err(give_up(settings)),
+        Err(_) => Err(mark_unreachable(settings)),
     }
 }
 
-fn give_up(settings: &Settings) -> Error {
+/// Records that the repository timed out, and returns the corresponding error.
+fn mark_unreachable(settings: &Settings) -> Error {
     settings.unreachable.insert(settings.config.repository.called());
     Error::NoResponse
 }
 
-async fn open_briefly(mut settings: Settings) -> Result<Repository, Error> {
+/// Opens the repository, retrying failed requests for at most [`RETRY_TIMEOUT`].
+async fn open_with_short_retries(mut settings: Settings) -> Result<Repository, Error> {
     let retry_for = &mut settings.config.repository.retry_for;
     *retry_for = Span(retry_for.0.min(RETRY_TIMEOUT.0));
     settings.open().await
@@ -107,12 +112,13 @@ pub(crate) async fn each_further<T, F: Future<Output = Result<T, Error>>>(
     query: impl Fn(Repository) -> F,
 ) -> Vec<(String, T)> {
     let query = &query;
-    let replies = settings.config.copies().map(|copy| async move {
-        let reply = async { query(open_briefly(settings.at(&copy.name)?).await?).await };
+    let replies = settings.config.copies().map(|replica| async move {
+        let reply =
+            async { query(open_with_short_retries(settings.at(&replica.name)?).await?).await };
         match timeout(QUERY_TIMEOUT, reply).await.unwrap_or(Err(Error::NoResponse)) {
-            Ok(result) => Some((copy.name.clone(), result)),
+            Ok(result) => Some((replica.name.clone(), result)),
             Err(error) => {
-                tracing::info!(repository = copy.name, %error, "cannot query the repository");
+                tracing::info!(repository = replica.name, %error, "cannot query the repository");
                 None
             }
         }

@@ -1,6 +1,7 @@
-//! What a machine can still notice of a repository that it does not know: whether its newest
-//! snapshot is encrypted to those whom `etcdr.json` names. An old list can be put back with its
-//! good signature, and only snapshots that came after it show that.
+//! Checks the recipients of a repository that this host has no record of.
+//!
+//! The check compares the recipients in `etcdr.json` with those of the latest snapshot. An attacker
+//! can restore an old list together with its valid signature, and only newer snapshots reveal that.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error, InfoSignature, Recent, Repository, newest};
@@ -9,7 +10,7 @@ use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Subcommand, messag
 
 use super::recipients::Listed;
 
-fn none_usable() -> Message {
+fn no_usable_snapshot_message() -> Message {
     message![
         "none of the latest snapshots is usable on this host, so etcdr.json may have been replaced \
          with one from another repository. Run ",
@@ -18,11 +19,12 @@ fn none_usable() -> Message {
     ]
 }
 
-/// Why the list needs a look, as a sentence.
+/// Returns a warning if the recipients in `etcdr.json` are inconsistent with the latest snapshot,
+/// or if no recent snapshot is usable.
 ///
 /// # Errors
-/// [`Error::Store`] when the store does not answer.
-pub(super) async fn distrust(
+/// Returns [`Error::Store`] if the storage backend is unreachable.
+pub(super) async fn check_recipients(
     repository: &Repository,
     cluster: &ClusterName,
     listed: &Listed,
@@ -32,18 +34,29 @@ pub(super) async fn distrust(
     let listing = repository.list(cluster).await?;
     let mut recent = Recent::of(repository, cluster, &listing, now);
     recent.until_usable().await?;
-    let all = recent.candidates();
-    let newest = newest::newest(&all, |one| one.taken.time().is_some()).map(|one| one.id);
-    let loaded = recent.snapshots().iter().filter_map(|one| one.loaded.as_ref());
-    let Some(newest) = loaded.map(|one| &one.manifest).find(|one| Some(one.id) == newest) else {
-        // Their own `etcdr.json` would make some of them usable. One that is only dated ahead is.
-        let strange = all.is_empty() && !recent.snapshots().is_empty();
-        return Ok(strange.then(|| NoticeKind::RepositoryNoUsableSnapshot.with(none_usable())));
+
+    let candidates = recent.candidates();
+    let newest_id = newest::newest(&candidates, |candidate| candidate.taken.time().is_some())
+        .map(|candidate| candidate.id);
+    let mut manifests = recent
+        .snapshots()
+        .iter()
+        .filter_map(|snapshot| snapshot.loaded.as_ref())
+        .map(|loaded| &loaded.manifest);
+    let Some(newest) = manifests.find(|manifest| Some(manifest.id) == newest_id) else {
+        // With the repository's original `etcdr.json`, some snapshots would be usable. A snapshot
+        // that is merely dated in the future still counts as usable.
+        let is_suspicious = candidates.is_empty() && !recent.snapshots().is_empty();
+        return Ok(is_suspicious
+            .then(|| NoticeKind::RepositoryNoUsableSnapshot.with(no_usable_snapshot_message())));
     };
+
+    // A list that was signed after the latest snapshot may legitimately differ from it.
     if matches!(signature, InfoSignature::Good { signed_at } if *signed_at > newest.finished_at) {
         return Ok(None);
     }
-    let readers = match &newest.image.codec.encryption {
+
+    let snapshot_recipients = match &newest.image.codec.encryption {
         Some(Encryption::Age { recipients }) => recipients.as_slice(),
         None => &[],
     };
@@ -52,18 +65,19 @@ pub(super) async fn distrust(
         list.sort_unstable();
         list
     };
-    let named = |list: &[String]| match list {
+    let format_list = |list: &[String]| match list {
         [] => "(none)".to_owned(),
         list => list.join(", ").chars().take(400).collect(),
     };
-    Ok((sorted(readers) != sorted(&listed.recipients)).then(|| {
+
+    Ok((sorted(snapshot_recipients) != sorted(&listed.recipients)).then(|| {
         NoticeKind::RepositoryRecipientsDiffer.with(format!(
             "the recipients in the repository's etcdr.json are {}, but the latest snapshot {} is \
              encrypted to {}. This host cannot tell which list is correct. If the change was not \
              intended, an attacker may be able to read new snapshots. Set repository.recipients",
-            named(&listed.recipients),
+            format_list(&listed.recipients),
             newest.id,
-            named(readers)
+            format_list(snapshot_recipients)
         ))
     }))
 }

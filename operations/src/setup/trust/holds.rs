@@ -1,5 +1,6 @@
-//! Holds that are gone though nobody ended them here: whoever can delete from the store could else
-//! have a prune delete what was held.
+//! Detects holds that have disappeared without being released on this host.
+//!
+//! Without this check, an attacker could delete a hold and let the next prune delete the snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,43 +10,45 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use super::memory::Memory;
 use crate::setup::state::HeldSnapshot;
 
-/// Most holds that are remembered.
-const MOST: usize = 10_000;
+/// The maximum number of holds to record for one cluster, and for all other clusters together.
+const MAX_RECORDED_HOLDS: usize = 10_000;
 
 impl Memory {
-    /// Snapshots that are there, were held when this machine pruned last, and have no hold now.
+    /// Returns the snapshots in `existing` that had a hold when this host last pruned, but have
+    /// none in `holds`.
     #[must_use]
     pub fn vanished_holds(
         &self,
         cluster: &ClusterName,
-        there: &[SnapshotId],
+        existing: &[SnapshotId],
         holds: &BTreeMap<SnapshotId, HoldState>,
     ) -> Vec<SnapshotId> {
-        let held = self.seen().held.into_iter();
-        let own = held.filter(|one| one.cluster == *cluster).map(|one| one.id);
-        own.filter(|id| there.contains(id) && !holds.contains_key(id)).collect()
+        let held = self.read_seen().held.into_iter();
+        let ids = held.filter(|snapshot| snapshot.cluster == *cluster).map(|snapshot| snapshot.id);
+        ids.filter(|id| existing.contains(id) && !holds.contains_key(id)).collect()
     }
 
-    /// Remembers what is held now, and nothing of before.
+    /// Records the active holds of `cluster`, replacing those recorded earlier.
     pub fn note_holds(&self, cluster: &ClusterName, holds: &BTreeMap<SnapshotId, HoldState>) {
         let held = holds.iter().filter(|(_, hold)| hold.holding().is_some());
         let held = held.map(|(id, _)| HeldSnapshot { cluster: cluster.clone(), id: *id });
-        let held: BTreeSet<_> = held.take(MOST).collect();
-        self.change(|seen| {
-            let others = seen.held.iter().filter(|one| one.cluster != *cluster).cloned();
-            let all: BTreeSet<_> = others.take(MOST).chain(held).collect();
-            let changed = all != seen.held;
-            seen.held = all;
-            changed
+        let held: BTreeSet<_> = held.take(MAX_RECORDED_HOLDS).collect();
+
+        self.update_seen(|seen| {
+            let others = seen.held.iter().filter(|snapshot| snapshot.cluster != *cluster).cloned();
+            let updated: BTreeSet<_> = others.take(MAX_RECORDED_HOLDS).chain(held).collect();
+            let is_changed = updated != seen.held;
+            seen.held = updated;
+            is_changed
         });
     }
 
-    /// Forgets a hold that is ended here.
+    /// Removes the record of a hold that was released on this host.
     pub fn forget_hold(&self, id: &SnapshotId) {
-        self.change(|seen| {
-            let before = seen.held.len();
-            seen.held.retain(|one| one.id != *id);
-            seen.held.len() < before
+        self.update_seen(|seen| {
+            let old_len = seen.held.len();
+            seen.held.retain(|snapshot| snapshot.id != *id);
+            seen.held.len() < old_len
         });
     }
 }

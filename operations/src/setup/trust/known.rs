@@ -1,9 +1,9 @@
-//! What was read of a cluster in a repository, for decisions that are pure functions.
+//! Caches the objects read from a cluster's repository, so that decisions can be pure functions.
 //!
-//! A decision takes [`KnownCluster`], and answers or names what it needs besides ([`Unread`]).
-//! [`Reader::decide`] reads that and asks again. So each object is read once at most, a rule can be
-//! tested without a store, and what agents delete meanwhile is a matter of one place: the listings
-//! are made anew.
+//! A decision takes a [`KnownCluster`], and returns either a result or the objects that it still
+//! needs ([`Unread`]). [`Reader::decide`] reads those objects and calls the decision again. As a
+//! result, each object is read at most once, and decisions can be tested without a storage backend.
+//! Concurrent deletions by agents are handled in one place, by refreshing the listings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,48 +24,58 @@ pub use bodies::NextChange;
 pub(crate) use bodies::{Row, Times};
 pub(crate) use reader::Reader;
 
-/// What an object holds, or why it cannot be used.
+/// The contents of an object, or the error that makes the object unusable.
 pub(crate) type Read<T> = Result<T, Arc<RepositoryError>>;
 
-/// Whether an object is there and cannot be used.
+/// Returns `true` if the error means that an object exists but is corrupt.
 pub(crate) fn is_damage(error: &RepositoryError) -> bool {
     error.exit_code() == ExitCode::Damaged
 }
 
-/// Whether a manifest is damaged, or not signed as it must be: others count then.
+/// Returns `true` if the error means that a manifest is corrupt or lacks a required signature. The
+/// caller then falls back to other snapshots.
 pub(crate) fn is_unusable(error: &RepositoryError) -> bool {
     is_damage(error) || error.exit_code() == ExitCode::Key
 }
 
-/// What a decision needs, and nobody has read yet. It is read at once.
+/// The objects that a decision needs and that are not cached yet. They are read concurrently.
 #[derive(Debug)]
 pub(crate) struct Unread(Vec<Object>);
 
-/// Something that can be read of a cluster.
+/// An item of a cluster's repository data that a decision can request.
 #[derive(Debug, Clone)]
 pub(crate) enum Object {
+    /// The listing of snapshots.
     Snapshots,
+    /// The listing of timelines.
     Histories,
+    /// The deletion log.
     Ledger,
+    /// The listing of a timeline's segments.
     Segments(HistoryId),
+    /// The record that describes the start of a timeline.
     Record(HistoryId),
+    /// The manifest of a snapshot.
     Manifest(SnapshotId),
-    /// The snapshot that a name means.
+    /// The ID of the snapshot that a name such as `latest` resolves to.
     Named(SnapshotName),
+    /// The header of a segment.
     Head(ListedSegment),
+    /// The times at which a segment's changes were received.
     Times(ListedSegment),
-    /// The rows of the last block of a segment that has any up to a revision.
+    /// The MVCC records up to a revision, from the last block of a segment that has any.
     LastRows(ListedSegment, Revision),
-    /// Whether an image has these rows. It may lack some that were compacted.
+    /// A check of whether a snapshot contains the given MVCC records.
     SharedRows {
         snapshot: SnapshotId,
         image: Box<Image>,
+        /// The snapshot's compact revision. Records up to this revision may be absent.
         compacted: Revision,
         rows: Vec<Row>,
     },
 }
 
-/// The content of an [`Object`].
+/// The result of reading an [`Object`], together with its cache key.
 pub(crate) enum Content {
     Snapshots(Arc<Listing>),
     Histories(Vec<HistoryId>),
@@ -81,37 +91,45 @@ pub(crate) enum Content {
 }
 
 impl Unread {
-    /// What is to be read.
+    /// Returns the objects to read.
     pub(crate) fn into_objects(self) -> Vec<Object> {
         self.0
     }
 
-    /// Gives all, or names everything that is missing for them.
-    pub(crate) fn all<T>(each: impl IntoIterator<Item = Result<T, Self>>) -> Result<Vec<T>, Self> {
-        let (mut all, mut missing) = (Vec::new(), Vec::new());
-        for one in each {
-            match one {
-                Ok(one) => all.push(one),
+    /// Collects the values of all `results`. If any result lacks objects, returns the objects that
+    /// all of them lack, so that they can be read in one batch.
+    pub(crate) fn all<T>(
+        results: impl IntoIterator<Item = Result<T, Self>>,
+    ) -> Result<Vec<T>, Self> {
+        let mut values = Vec::new();
+        let mut missing = Vec::new();
+        for result in results {
+            match result {
+                Ok(value) => values.push(value),
                 Err(Self(objects)) => missing.extend(objects),
             }
         }
-        if missing.is_empty() { Ok(all) } else { Err(Self(missing)) }
+
+        if missing.is_empty() { Ok(values) } else { Err(Self(missing)) }
     }
 }
 
-/// What was read of a cluster so far.
+/// A cache of the objects that have been read from one cluster's part of a repository.
+///
+/// Each accessor returns [`Unread`] if its object is not cached yet.
 pub(crate) struct KnownCluster {
-    /// The cluster's name.
+    /// The cluster name.
     pub(crate) name: ClusterName,
-    /// The id of the repository.
+    /// The repository ID.
     pub(crate) repository_id: String,
-    /// The time.
+    /// The current time, which is fixed for all decisions that use this cache.
     pub(crate) now: DateTime<Utc>,
-    /// Whether there is a key that may open what is encrypted.
+    /// Whether at least one decryption key is available.
     pub(crate) has_key: bool,
-    /// Snapshots that proved to be damaged when a moment was built from them.
+    /// The snapshots that turned out to be corrupt while a point in time was being rebuilt.
     pub(crate) damaged_snapshots: BTreeSet<SnapshotId>,
-    /// The same for segments, by their keys.
+    /// The object keys of the segments that turned out to be corrupt while a point in time was
+    /// being rebuilt.
     pub(crate) damaged_segments: BTreeSet<String>,
     snapshots: Option<Arc<Listing>>,
     histories: Option<Vec<HistoryId>>,
@@ -119,7 +137,7 @@ pub(crate) struct KnownCluster {
     segments: BTreeMap<HistoryId, Vec<ListedSegment>>,
     records: BTreeMap<HistoryId, Read<(HistoryRecord, bool)>>,
     manifests: BTreeMap<SnapshotId, Read<LoadedManifest>>,
-    named: BTreeMap<String, Read<SnapshotId>>,
+    resolved_names: BTreeMap<String, Read<SnapshotId>>,
     heads: BTreeMap<String, Read<SegmentHead>>,
     times: BTreeMap<String, Read<Times>>,
     last_rows: BTreeMap<(String, Revision), Read<Vec<Row>>>,
@@ -127,7 +145,7 @@ pub(crate) struct KnownCluster {
 }
 
 impl KnownCluster {
-    /// Nothing was read yet.
+    /// Creates an empty cache.
     pub(crate) fn new(
         name: ClusterName,
         repository_id: String,
@@ -147,7 +165,7 @@ impl KnownCluster {
             segments: BTreeMap::new(),
             records: BTreeMap::new(),
             manifests: BTreeMap::new(),
-            named: BTreeMap::new(),
+            resolved_names: BTreeMap::new(),
             heads: BTreeMap::new(),
             times: BTreeMap::new(),
             last_rows: BTreeMap::new(),
@@ -155,102 +173,110 @@ impl KnownCluster {
         }
     }
 
-    /// Forgets what can change, and keeps what was read of objects that are written once.
+    /// Clears the listings and other data that can change, and keeps the immutable objects.
     pub(crate) fn forget_listings(&mut self) {
-        (self.snapshots, self.histories, self.ledger) = (None, None, None);
+        self.snapshots = None;
+        self.histories = None;
+        self.ledger = None;
         self.segments.clear();
         self.records.clear();
-        self.named.clear();
+        self.resolved_names.clear();
     }
 
-    /// Adds what was read.
+    /// Inserts the result of a read into the cache.
     pub(crate) fn add(&mut self, content: Content) {
         match content {
             Content::Snapshots(listing) => self.snapshots = Some(listing),
-            Content::Histories(all) => self.histories = Some(all),
+            Content::Histories(ids) => self.histories = Some(ids),
             Content::Ledger(ledger) => self.ledger = Some(ledger),
-            Content::Segments(id, all) => drop(self.segments.insert(id, all)),
+            Content::Segments(id, segments) => drop(self.segments.insert(id, segments)),
             Content::Record(id, record) => drop(self.records.insert(id, record)),
             Content::Manifest(id, manifest) => drop(self.manifests.insert(id, *manifest)),
-            Content::Named(name, id) => drop(self.named.insert(name, id)),
+            Content::Named(name, id) => drop(self.resolved_names.insert(name, id)),
             Content::Head(key, head) => drop(self.heads.insert(key, *head)),
             Content::Times(key, times) => drop(self.times.insert(key, times)),
-            Content::LastRows(of, rows) => drop(self.last_rows.insert(of, rows)),
-            Content::SharedRows(of, shared) => drop(self.shared_rows.insert(of, shared)),
+            Content::LastRows(key, rows) => drop(self.last_rows.insert(key, rows)),
+            Content::SharedRows(key, shared) => drop(self.shared_rows.insert(key, shared)),
         }
     }
 
-    /// The snapshots, from a listing of their keys.
+    /// Returns the listing of the cluster's snapshots.
     pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, Unread> {
         self.snapshots.as_ref().ok_or_else(|| Unread(vec![Object::Snapshots]))
     }
 
-    /// The histories, ascending.
+    /// Returns the IDs of the cluster's timelines, in ascending order.
     pub(crate) fn histories(&self) -> Result<&[HistoryId], Unread> {
         self.histories.as_deref().ok_or_else(|| Unread(vec![Object::Histories]))
     }
 
-    /// What was deleted for its age. It is read after the listings, so that it explains them.
+    /// Returns the deletion log. It is read after the listings, so that it accounts for everything
+    /// that was pruned from them.
     pub(crate) fn ledger(&self) -> Result<&Ledger, Unread> {
         self.ledger.as_ref().ok_or_else(|| Unread(vec![Object::Ledger]))
     }
 
-    /// The segments of a history, by their first revision; packs come first.
+    /// Returns the segments of a timeline, ordered by first revision. Merged segments (packs) come
+    /// first.
     pub(crate) fn segments(&self, history: HistoryId) -> Result<&[ListedSegment], Unread> {
-        let found = self.segments.get(&history).map(Vec::as_slice);
-        found.ok_or_else(|| Unread(vec![Object::Segments(history)]))
+        let cached = self.segments.get(&history).map(Vec::as_slice);
+        cached.ok_or_else(|| Unread(vec![Object::Segments(history)]))
     }
 
-    /// The record of a history, and whether it can be believed by itself.
+    /// Returns the record of a timeline, and whether the record is trusted on its own. If a public
+    /// key is configured, only a signed record is.
     pub(crate) fn record(&self, id: HistoryId) -> Result<&Read<(HistoryRecord, bool)>, Unread> {
         self.records.get(&id).ok_or_else(|| Unread(vec![Object::Record(id)]))
     }
 
-    /// The manifest of a snapshot.
+    /// Returns the manifest of a snapshot.
     pub(crate) fn manifest(&self, id: &SnapshotId) -> Result<&Read<LoadedManifest>, Unread> {
         self.manifests.get(id).ok_or_else(|| Unread(vec![Object::Manifest(*id)]))
     }
 
-    /// The snapshot that a name means.
+    /// Returns the ID of the snapshot that `name` resolves to.
     pub(crate) fn resolve(&self, name: &SnapshotName) -> Result<&Read<SnapshotId>, Unread> {
         self.snapshots()?;
-        let found = self.named.get(&name.to_string());
-        found.ok_or_else(|| Unread(vec![Object::Named(name.clone())]))
+        let cached = self.resolved_names.get(&name.to_string());
+        cached.ok_or_else(|| Unread(vec![Object::Named(name.clone())]))
     }
 
-    /// The head of a segment.
-    pub(crate) fn head(&self, one: &ListedSegment) -> Result<&Read<SegmentHead>, Unread> {
-        self.heads.get(one.key()).ok_or_else(|| Unread(vec![Object::Head(one.clone())]))
+    /// Returns the header of a segment.
+    pub(crate) fn head(&self, segment: &ListedSegment) -> Result<&Read<SegmentHead>, Unread> {
+        self.heads.get(segment.key()).ok_or_else(|| Unread(vec![Object::Head(segment.clone())]))
     }
 
-    /// When the changes of a segment were received.
-    pub(crate) fn times(&self, one: &ListedSegment) -> Result<&Read<Times>, Unread> {
-        self.times.get(one.key()).ok_or_else(|| Unread(vec![Object::Times(one.clone())]))
+    /// Returns the times at which a segment's changes were received.
+    pub(crate) fn times(&self, segment: &ListedSegment) -> Result<&Read<Times>, Unread> {
+        self.times.get(segment.key()).ok_or_else(|| Unread(vec![Object::Times(segment.clone())]))
     }
 
-    /// The last rows of a segment up to a revision, as far as one block has them.
+    /// Returns the MVCC records up to revision `up_to`, from the last block of `segment` that has
+    /// any.
     pub(crate) fn last_rows(
         &self,
-        one: &ListedSegment,
+        segment: &ListedSegment,
         up_to: Revision,
     ) -> Result<&Read<Vec<Row>>, Unread> {
-        let found = self.last_rows.get(&(one.key().to_owned(), up_to));
-        found.ok_or_else(|| Unread(vec![Object::LastRows(one.clone(), up_to)]))
+        let cached = self.last_rows.get(&(segment.key().to_owned(), up_to));
+        cached.ok_or_else(|| Unread(vec![Object::LastRows(segment.clone(), up_to)]))
     }
 
-    /// Whether a snapshot has rows. `None` where nobody can say, as etcd had dropped them.
+    /// Returns whether a snapshot contains the given MVCC records. The result is `None` if this
+    /// cannot be determined because etcd had compacted them.
     pub(crate) fn shares_rows(
         &self,
         loaded: &LoadedManifest,
         rows: Vec<Row>,
     ) -> Result<&Read<Option<bool>>, Unread> {
         let manifest = &loaded.manifest;
-        let places = rows.iter().map(|(at, _)| *at).collect();
-        if let Some(shared) = self.shared_rows.get(&(manifest.id, places)) {
+        let row_keys = rows.iter().map(|(key, _)| *key).collect();
+        if let Some(shared) = self.shared_rows.get(&(manifest.id, row_keys)) {
             return Ok(shared);
         }
-        let (image, compacted) = (Box::new(manifest.image.clone()), manifest.compact_revision);
-        let compacted = compacted.unwrap_or_default();
+
+        let image = Box::new(manifest.image.clone());
+        let compacted = manifest.compact_revision.unwrap_or_default();
         Err(Unread(vec![Object::SharedRows { snapshot: manifest.id, image, compacted, rows }]))
     }
 }

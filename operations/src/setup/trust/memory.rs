@@ -1,6 +1,7 @@
-//! Whether the newest snapshots that this machine has seen are still there, and the changes between
-//! them ([`changes`]). The chain of manifests shows a gap in the middle; a missing end shows only
-//! to whoever remembers it.
+//! Detects the deletion or modification of the latest snapshots that this host has seen.
+//!
+//! The manifest chain reveals a gap in the middle, but only a local record can reveal that its end
+//! is missing. [`changes`] does the same for the change archive.
 
 use std::fmt;
 
@@ -20,35 +21,38 @@ use changes::MissingChanges;
 
 pub mod changes;
 
-/// Windows of manifests that are read to find something newer than what is gone.
-const MAX_WINDOWS: usize = 8;
+/// The maximum number of manifest batches to read when searching for a snapshot that is newer than
+/// a missing one.
+const MAX_MANIFEST_BATCHES: usize = 8;
 
-/// A snapshot that this machine has seen as the newest, or changes after one, where that is not
-/// what it was.
+/// A problem with the latest snapshot that this host has seen, or with the archived changes after a
+/// snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {
-    /// The snapshot, or the one that its changes followed.
+    /// The affected snapshot or, for missing changes, the base snapshot of their timeline.
     pub id: SnapshotId,
-    /// The etcd cluster that it was of.
+    /// The ID of the snapshot's etcd cluster.
     pub cluster_id: Option<ClusterId>,
-    /// What is wrong with it.
+    /// The kind of problem.
     pub fault: Fault,
-    /// The newest of that cluster that is there now.
+    /// The latest snapshot of the same etcd cluster that currently exists, if any. Always `None`
+    /// for missing changes.
     pub now: Option<SnapshotId>,
 }
 
-/// What is wrong with a snapshot that was seen.
+/// The kind of problem with a previously seen snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It is gone.
+    /// The snapshot no longer exists.
     Gone,
-    /// Its manifest has other bytes.
+    /// The manifest has been modified.
     Changed,
-    /// Its manifest cannot be believed any more.
+    /// The manifest is no longer trusted or readable.
     Unusable,
-    /// It is there, and the store's listing does not show it: some are late by seconds.
+    /// The snapshot exists, but is not in the listing. Listings on some storage backends lag by a
+    /// few seconds.
     Unlisted,
-    /// It may be there, and archived changes after it are gone.
+    /// Archived changes after the snapshot are missing. The snapshot itself may still exist.
     Changes(MissingChanges),
 }
 
@@ -62,7 +66,7 @@ impl Missing {
     /// Returns the warning about this snapshot.
     #[must_use]
     pub fn notice(&self) -> Notice {
-        let what = match self.fault {
+        let description = match self.fault {
             Fault::Gone => "is missing",
             Fault::Changed => "has a modified manifest",
             Fault::Unusable => "has an untrusted or unusable manifest",
@@ -70,15 +74,15 @@ impl Missing {
                 "exists, but is not in the storage backend's listing yet: run the command again in \
                  a minute"
             }
-            Fault::Changes(gone) => return gone.notice(),
+            Fault::Changes(changes) => return changes.notice(),
         };
-        let problem = format!("{}, the latest snapshot seen by this host, {what}", self.id);
+        let problem = format!("{}, the latest snapshot seen by this host, {description}", self.id);
         if self.fault == Fault::Unlisted {
             return NoticeKind::SnapshotUnlisted.with(problem);
         }
 
         let newest = match self.now {
-            Some(now) => format!("; the latest is now the older snapshot {now}"),
+            Some(current) => format!("; the latest is now the older snapshot {current}"),
             None => "; no snapshot of its etcd cluster remains".to_owned(),
         };
         NoticeKind::SnapshotsMissing.with(message![
@@ -92,73 +96,95 @@ impl Missing {
     }
 }
 
-/// What a listing has of a snapshot that was seen.
+/// The current state of a previously seen snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
-    Same,
+enum SnapshotState {
+    Unchanged,
     Fault(Fault),
 }
 
-/// Judges one snapshot that was seen. What is gone was pruned, where something newer is there.
-fn judge(seen: &SeenSnapshot, found: Found, newest: Option<SnapshotId>) -> Option<Missing> {
-    let Found::Fault(fault) = found else { return None };
-    // By the second: of two of one second the ids do not show which is newer.
-    let newer = newest.is_some_and(|now| now != seen.id && now.time() >= seen.id.time());
-    let (id, cluster_id) = (seen.id, seen.cluster_id);
-    (!newer).then_some(Missing { id, cluster_id, fault, now: newest })
+/// Returns the problem to report for a previously seen snapshot. If a newer snapshot exists, the
+/// old one is assumed to have been pruned, and nothing is reported.
+fn evaluate_snapshot(
+    seen: &SeenSnapshot,
+    state: SnapshotState,
+    newest: Option<SnapshotId>,
+) -> Option<Missing> {
+    let SnapshotState::Fault(fault) = state else { return None };
+
+    // Compare only the times, because IDs do not order two snapshots from the same second.
+    let is_superseded = newest.is_some_and(|id| id != seen.id && id.time() >= seen.id.time());
+    (!is_superseded).then_some(Missing {
+        id: seen.id,
+        cluster_id: seen.cluster_id,
+        fault,
+        now: newest,
+    })
 }
 
-/// What this machine has seen of a repository. Nothing depends on it: what cannot be read or
-/// written is logged.
+/// This host's record of the snapshots, holds and archived changes that it has seen in a
+/// repository.
+///
+/// No operation depends on this record, so failures to read or write it are only logged.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
     folder: Option<StateFolder>,
-    /// How long changes are kept.
-    keep: Span,
+    /// The retention period of the change archive.
+    archive_retention: Span,
 }
 
 impl Memory {
-    /// That of the repository of the settings.
+    /// Opens the record for the repository that `settings` selects.
     #[must_use]
     pub fn of(settings: &Settings) -> Self {
         let folder = settings.state().unwrap_or_else(|error| {
             tracing::debug!(%error, "no state directory is available");
             None
         });
-        Self { folder, keep: settings.config.stream.keep }
+        Self { folder, archive_retention: settings.config.stream.keep }
     }
 
-    /// Notes snapshots that were read: the newest captured ones of each lineage are remembered.
-    /// What is dated ahead is not, or one wrong clock would hide all that follows.
+    /// Records the latest of `snapshots` for each etcd cluster.
+    ///
+    /// Imported snapshots are ignored. So are snapshots dated in the future, because one wrong
+    /// clock would otherwise hide all later snapshots.
     pub fn note<'a>(
         &self,
         snapshots: impl IntoIterator<Item = &'a LoadedManifest>,
         now: DateTime<Utc>,
     ) {
-        let seen = |one: &LoadedManifest| seen(&one.manifest, one.sha256, now);
-        self.note_all(snapshots.into_iter().filter_map(seen).collect());
+        let to_entry =
+            |loaded: &LoadedManifest| to_seen_snapshot(&loaded.manifest, loaded.sha256, now);
+        self.record_all(snapshots.into_iter().filter_map(to_entry).collect());
     }
 
-    /// Notes snapshots that were saved from here.
+    /// Records snapshots that this host has just saved.
     pub fn saved<'a>(&self, manifests: impl IntoIterator<Item = &'a Manifest>, now: DateTime<Utc>) {
-        let saved = manifests.into_iter().filter_map(|manifest| {
-            // What was written, byte by byte.
+        let entries = manifests.into_iter().filter_map(|manifest| {
+            // This serialization is identical to the stored manifest.
             let sha256 = Sha256Digest::of(&manifest.to_json().ok()?);
-            seen(manifest, sha256, now)
+            to_seen_snapshot(manifest, sha256, now)
         });
-        self.note_all(saved.collect());
+        self.record_all(entries.collect());
     }
 
-    fn note_all(&self, all: Vec<SeenSnapshot>) {
-        self.change(|seen| all.into_iter().fold(false, |changed, one| seen.note(one) | changed));
+    fn record_all(&self, snapshots: Vec<SeenSnapshot>) {
+        self.update_seen(|seen| {
+            let mut is_changed = false;
+            for snapshot in snapshots {
+                is_changed |= seen.note(snapshot);
+            }
+            is_changed
+        });
     }
 
-    /// Forgets snapshots that are deleted on purpose, here.
+    /// Removes the records of snapshots that this host deletes deliberately.
     pub fn forget(&self, ids: &[SnapshotId]) {
-        self.change(|seen| seen.forget(ids));
+        self.update_seen(|seen| seen.forget(ids));
     }
 
-    pub(super) fn seen(&self) -> crate::setup::state::Seen {
+    /// Reads the recorded snapshots and holds. Logs a failure and returns an empty record.
+    pub(super) fn read_seen(&self) -> crate::setup::state::Seen {
         let seen =
             self.folder.as_ref().map(StateFolder::seen).transpose().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the snapshot records in the local state");
@@ -167,32 +193,36 @@ impl Memory {
         seen.unwrap_or_default()
     }
 
-    pub(super) fn change(&self, change: impl FnOnce(&mut crate::setup::state::Seen) -> bool) {
+    /// Applies `update` to the recorded snapshots and holds, and writes them if it returns `true`.
+    /// Failures are logged.
+    pub(super) fn update_seen(&self, update: impl FnOnce(&mut crate::setup::state::Seen) -> bool) {
         let Some(folder) = &self.folder else { return };
-        if let Err(error) = folder.change_seen(change) {
+        if let Err(error) = folder.change_seen(update) {
             tracing::debug!(%error, "cannot write the snapshot records to the local state");
         }
     }
 
-    /// Forgets a snapshot that is missing, and changes that are missing after it; `false` when
-    /// neither was known.
+    /// Accepts the loss of snapshot `id` and of the archived changes after it, so that they are no
+    /// longer reported. Returns `false` if neither was recorded.
     ///
     /// # Errors
-    /// When what is known cannot be read or written.
+    /// Fails if the local state cannot be read or written.
     pub fn accept(&self, id: &SnapshotId) -> std::io::Result<bool> {
         let Some(folder) = &self.folder else { return Ok(false) };
-        let mut known = false;
+
+        let mut was_recorded = false;
         folder.change_seen(|seen| {
-            known = seen.forget(&[*id]);
-            known
+            was_recorded = seen.forget(&[*id]);
+            was_recorded
         })?;
-        Ok(self.accept_changes(id)? || known)
+        Ok(self.accept_changes(id)? || was_recorded)
     }
 
-    /// What this machine has seen of a cluster and is not there any more.
+    /// Returns the snapshots and archived changes of `cluster` that this host has seen, but that
+    /// are now missing or modified.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store does not answer.
+    /// Returns [`Error::Store`] if the storage backend is unreachable.
     pub async fn missing(
         &self,
         repository: &Repository,
@@ -200,31 +230,41 @@ impl Memory {
         listing: &Listing,
         now: DateTime<Utc>,
     ) -> Result<Vec<Missing>, Error> {
-        let seen = self.seen();
+        let seen = self.read_seen();
         let mut missing = Vec::new();
         let mut recent = Recent::of(repository, cluster, listing, now);
-        for one in seen.of(cluster) {
-            let found = look(repository, listing, one).await?;
-            let newest = match found {
-                Found::Same => None,
-                Found::Fault(_) => newest_of(&mut recent, one.cluster_id).await?,
+
+        for snapshot in seen.of(cluster) {
+            let state = check_snapshot(repository, listing, snapshot).await?;
+            let newest = match state {
+                SnapshotState::Unchanged => None,
+                SnapshotState::Fault(_) => {
+                    find_newest_usable(&mut recent, snapshot.cluster_id).await?
+                }
             };
-            missing.extend(judge(one, found, newest));
+            missing.extend(evaluate_snapshot(snapshot, state, newest));
         }
-        let gone = self.missing_changes(repository, cluster, now).await?;
-        missing.extend(gone.into_iter().map(|gone| Missing {
-            id: gone.base,
-            cluster_id: Some(gone.history.cluster_id),
-            fault: Fault::Changes(gone),
+
+        let missing_changes = self.missing_changes(repository, cluster, now).await?;
+        missing.extend(missing_changes.into_iter().map(|changes| Missing {
+            id: changes.base,
+            cluster_id: Some(changes.history.cluster_id),
+            fault: Fault::Changes(changes),
             now: None,
         }));
         Ok(missing)
     }
 }
 
-fn seen(manifest: &Manifest, sha256: Sha256Digest, now: DateTime<Utc>) -> Option<SeenSnapshot> {
-    let dated = matches!(Taken::captured(&manifest.id, None, now), Taken::At(_));
-    (dated && manifest.kind == ImageKind::Full).then(|| SeenSnapshot {
+/// Creates the local state entry for a manifest. Returns `None` for a snapshot that was imported or
+/// is dated in the future.
+fn to_seen_snapshot(
+    manifest: &Manifest,
+    sha256: Sha256Digest,
+    now: DateTime<Utc>,
+) -> Option<SeenSnapshot> {
+    let has_valid_time = matches!(Taken::captured(&manifest.id, None, now), Taken::At(_));
+    (has_valid_time && manifest.kind == ImageKind::Full).then(|| SeenSnapshot {
         cluster: manifest.cluster.clone(),
         cluster_id: manifest.cluster_id,
         id: manifest.id,
@@ -233,39 +273,44 @@ fn seen(manifest: &Manifest, sha256: Sha256Digest, now: DateTime<Utc>) -> Option
     })
 }
 
-async fn look(
+/// Compares a previously seen snapshot with its current manifest and the listing.
+async fn check_snapshot(
     repository: &Repository,
     listing: &Listing,
-    one: &SeenSnapshot,
-) -> Result<Found, Error> {
-    let listed = listing.ids.contains(&one.id);
-    Ok(match repository.manifest(&one.cluster, &one.id).await {
-        Ok(loaded) if loaded.sha256 == one.manifest_sha256 => {
-            if listed {
-                Found::Same
+    snapshot: &SeenSnapshot,
+) -> Result<SnapshotState, Error> {
+    let is_listed = listing.ids.contains(&snapshot.id);
+    Ok(match repository.manifest(&snapshot.cluster, &snapshot.id).await {
+        Ok(loaded) if loaded.sha256 == snapshot.manifest_sha256 => {
+            if is_listed {
+                SnapshotState::Unchanged
             } else {
-                Found::Fault(Fault::Unlisted)
+                SnapshotState::Fault(Fault::Unlisted)
             }
         }
-        Ok(_) => Found::Fault(Fault::Changed),
-        Err(Error::UnknownSnapshot { .. }) => Found::Fault(Fault::Gone),
+        Ok(_) => SnapshotState::Fault(Fault::Changed),
+        Err(Error::UnknownSnapshot { .. }) => SnapshotState::Fault(Fault::Gone),
         Err(error) if error.store_fault().is_some_and(StoreFault::passes) => return Err(error),
-        Err(_) => Found::Fault(Fault::Unusable),
+        Err(_) => SnapshotState::Fault(Fault::Unusable),
     })
 }
 
-/// The newest captured snapshot of an etcd cluster that can be believed.
-async fn newest_of(
+/// Returns the newest trusted snapshot that was taken from the etcd cluster `cluster_id`, ignoring
+/// imported snapshots.
+async fn find_newest_usable(
     recent: &mut Recent<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>, Error> {
-    for _ in 0..MAX_WINDOWS {
-        let own = |one: &Candidate| {
-            !one.imported && one.cluster_id == cluster_id && one.taken.time().is_some()
+    for _ in 0..MAX_MANIFEST_BATCHES {
+        let is_eligible = |candidate: &Candidate| {
+            !candidate.imported
+                && candidate.cluster_id == cluster_id
+                && candidate.taken.time().is_some()
         };
-        let found = etcdr_repository::newest::newest(&recent.candidates(), own).map(|one| one.id);
-        if found.is_some() || !recent.more().await? {
-            return Ok(found);
+        let newest_id = etcdr_repository::newest::newest(&recent.candidates(), is_eligible)
+            .map(|candidate| candidate.id);
+        if newest_id.is_some() || !recent.more().await? {
+            return Ok(newest_id);
         }
     }
     Ok(None)
@@ -282,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_is_missing_unless_something_newer_is_there() {
+    fn missing_snapshot_is_reported_unless_a_newer_one_exists() {
         let seen = SeenSnapshot {
             cluster: ClusterName::default(),
             cluster_id: None,
@@ -290,14 +335,15 @@ mod tests {
             manifest_sha256: Sha256Digest::of(b"x"),
             seen_at: DateTime::UNIX_EPOCH,
         };
-        let gone = Found::Fault(Fault::Gone);
-        let changed = Found::Fault(Fault::Changed);
-        let unusable = Found::Fault(Fault::Unusable);
-        let unlisted = Found::Fault(Fault::Unlisted);
-        // What the listing has of it; the newest that can be believed; whether it is missed.
-        let rows = [
-            (Found::Same, Some(id(100, 1)), false),
-            (Found::Same, None, false),
+        let gone = SnapshotState::Fault(Fault::Gone);
+        let changed = SnapshotState::Fault(Fault::Changed);
+        let unusable = SnapshotState::Fault(Fault::Unusable);
+        let unlisted = SnapshotState::Fault(Fault::Unlisted);
+
+        // The snapshot's state, the newest trusted snapshot, and whether a problem is reported.
+        let cases = [
+            (SnapshotState::Unchanged, Some(id(100, 1)), false),
+            (SnapshotState::Unchanged, None, false),
             (gone, None, true),
             (gone, Some(id(99, 2)), true),
             (gone, Some(id(100, 2)), false),
@@ -309,12 +355,13 @@ mod tests {
             (unlisted, Some(id(99, 2)), true),
             (unlisted, Some(id(101, 2)), false),
         ];
-        for (number, (found, newest, missed)) in rows.into_iter().enumerate() {
-            let judged = judge(&seen, found, newest);
-            assert_eq!(judged.is_some(), missed, "row {number}");
-            if let Some(judged) = judged {
-                let next = if found == unlisted { "in a minute" } else { "--missing" };
-                assert!(judged.to_string().contains(next), "{judged}");
+
+        for (index, (state, newest, is_reported)) in cases.into_iter().enumerate() {
+            let problem = evaluate_snapshot(&seen, state, newest);
+            assert_eq!(problem.is_some(), is_reported, "row {index}");
+            if let Some(problem) = problem {
+                let advice = if state == unlisted { "in a minute" } else { "--missing" };
+                assert!(problem.to_string().contains(advice), "{problem}");
             }
         }
     }

@@ -1,5 +1,7 @@
-//! Whom new images are encrypted to: from what is configured, what the repository says, who has
-//! signed that, and what this machine knows. Pure.
+//! Decides which recipients new snapshots are encrypted to, without I/O.
+//!
+//! The inputs are the configuration, the repository's `etcdr.json`, its signature and the local
+//! state.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,55 +11,56 @@ use etcdr_repository::InfoSignature;
 
 use crate::setup::state::Pin;
 
-/// What `etcdr.json` says.
+/// The repository ID and the recipients listed in a repository's `etcdr.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// Where the repository is.
+    /// The repository URL.
     pub url: String,
-    /// Its id.
+    /// The repository ID.
     pub repository_id: String,
-    /// The recipients.
+    /// The recipients. An empty list means that snapshots are not encrypted.
     pub recipients: Vec<String>,
 }
 
-/// What this machine knows of the repository.
+/// The result of looking up a repository's pinned recipients in the local state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kept {
-    /// There is no folder to remember anything in.
+    /// This host has no state directory.
     Nowhere,
-    /// It was never used from here.
+    /// This host has never used the repository.
     Nothing,
-    /// It knows this.
+    /// This host has recorded the given pin.
     Pin(Pin),
-    /// What it knows cannot be read, for this reason.
+    /// The pin exists but cannot be read, for the given reason.
     Unreadable(String),
 }
 
-/// Why a list of recipients is believed.
+/// The reason why a recipient list is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anchor {
-    /// The configuration has it.
+    /// The list comes from the configuration.
     Configuration,
-    /// It is signed by a trusted key.
+    /// The list is signed by a trusted key.
     Signature,
-    /// This machine knew it before.
+    /// The list was recorded earlier in this host's local state.
     Pin,
-    /// This machine uses the repository for the first time.
+    /// The list is trusted on first use of the repository by this host.
     FirstUse,
-    /// Nothing: whoever can write to the store decides.
+    /// The list is not authenticated, so anyone with write access to the storage backend controls
+    /// it.
     Nothing,
 }
 
-/// How `etcdr.json` differs from what this machine knows.
+/// The differences between `etcdr.json` and this host's local state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
-    /// Recipients that it names now.
+    /// The recipients that have been added to `etcdr.json`.
     pub added: Vec<String>,
-    /// Recipients that it names no longer.
+    /// The recipients that have been removed from `etcdr.json`.
     pub removed: Vec<String>,
-    /// The id that it has now.
+    /// The new repository ID, if the ID has changed.
     pub repository_id: Option<String>,
-    /// Why its signature does not count.
+    /// The reason why the signature of `etcdr.json` is not accepted, if any.
     pub signature: Option<String>,
 }
 
@@ -70,53 +73,62 @@ impl fmt::Display for Change {
         if !self.removed.is_empty() {
             parts.push(format!("recipients removed: {}", self.removed.join(", ")));
         }
-        parts
-            .extend(self.repository_id.as_ref().map(|id| format!("repository ID changed to {id}")));
-        parts.extend(self.signature.as_ref().map(|why| format!("signature {why}")));
+        if let Some(id) = &self.repository_id {
+            parts.push(format!("repository ID changed to {id}"));
+        }
+        if let Some(problem) = &self.signature {
+            parts.push(format!("signature {problem}"));
+        }
         f.write_str(&parts.join("; "))
     }
 }
 
 impl Change {
-    /// Whether there is anything to accept: a bad signature is mended by a good one.
+    /// Returns `true` if the recipients or the repository ID have changed, which the user can
+    /// accept. A change that affects only the signature is fixed by signing again.
     #[must_use]
     pub const fn is_of_content(&self) -> bool {
         !self.added.is_empty() || !self.removed.is_empty() || self.repository_id.is_some()
     }
 }
 
-/// What to do.
+/// The recipients to use for new snapshots, and the resulting update to the local state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// Whom images are encrypted to; none: they are not.
+    /// The recipients. An empty list means that snapshots are not encrypted.
     pub recipients: Vec<String>,
-    /// Why.
+    /// The reason why these recipients are trusted.
     pub anchor: Anchor,
-    /// The id that manifests are written with.
+    /// The repository ID to write into new manifests.
     pub repository_id: String,
-    /// What this machine should know from now on.
+    /// The new pin to record in the local state, or `None` to leave the state unchanged.
     pub pin: Option<Pin>,
-    /// How `etcdr.json` differs: an alarm.
+    /// Any unexpected differences between `etcdr.json` and the local state, which must be reported.
     pub change: Option<Change>,
 }
 
-/// Why nobody knows whom to encrypt to.
+/// The error returned when no recipient list can be trusted. Contains the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Untrusted(pub String);
 
-/// Decides.
+/// Decides which recipients to use for new snapshots.
 ///
-/// The order: the configuration; else what a trusted key has signed, unless this machine knows a
-/// later list or another repository there; else what this machine knows. A list that is none of
-/// these is used only where nothing is known.
+/// The sources are, in order of precedence:
+///
+/// 1. The configuration.
+/// 2. A list signed by a trusted key, unless this host has pinned a newer list or another
+///    repository ID.
+/// 3. The list pinned on this host.
+/// 4. The unsigned list in `etcdr.json`, if this host has no pin.
 ///
 /// # Errors
-/// [`Untrusted`] where `etcdr.json` has a signature that is not good, and nothing else is known.
+/// Returns [`Untrusted`] if the signature of `etcdr.json` is invalid, and there are neither
+/// configured nor pinned recipients.
 pub fn decide(
     configured: &[String],
     listed: &Listed,
     signature: &InfoSignature,
-    kept: &Kept,
+    local_state: &Kept,
     now: DateTime<Utc>,
 ) -> Result<Decision, Untrusted> {
     let use_listed = |anchor, pin| Decision {
@@ -126,8 +138,9 @@ pub fn decide(
         pin,
         change: None,
     };
+
     if !configured.is_empty() {
-        let id = match kept {
+        let id = match local_state {
             Kept::Pin(pin) => &pin.repository_id,
             _ => &listed.repository_id,
         };
@@ -137,11 +150,12 @@ pub fn decide(
             ..use_listed(Anchor::Configuration, None)
         });
     }
+
     let signed_at = match signature {
         InfoSignature::Good { signed_at } => Some(*signed_at),
         InfoSignature::Absent | InfoSignature::Bad { .. } => None,
     };
-    let fresh = || Pin {
+    let new_pin = || Pin {
         url: listed.url.clone(),
         repository_id: listed.repository_id.clone(),
         recipients: listed.recipients.clone(),
@@ -149,70 +163,82 @@ pub fn decide(
         signed_at,
         earlier: Vec::new(),
     };
-    match (kept, signature) {
-        (Kept::Pin(pin), _) => Ok(against_pin(pin, listed, signature, &fresh())),
+
+    match (local_state, signature) {
+        (Kept::Pin(pin), _) => Ok(decide_with_pin(pin, listed, signature, &new_pin())),
         (_, InfoSignature::Bad { reason }) => Err(Untrusted(format!(
             "its signature is invalid ({reason}), and this host has no earlier record of the \
              repository"
         ))),
         (Kept::Nothing, InfoSignature::Good { .. }) => {
-            Ok(use_listed(Anchor::Signature, Some(fresh())))
+            Ok(use_listed(Anchor::Signature, Some(new_pin())))
         }
         (_, InfoSignature::Good { .. }) => Ok(use_listed(Anchor::Signature, None)),
-        (Kept::Nothing, InfoSignature::Absent) => Ok(use_listed(Anchor::FirstUse, Some(fresh()))),
+        (Kept::Nothing, InfoSignature::Absent) => Ok(use_listed(Anchor::FirstUse, Some(new_pin()))),
         (Kept::Nowhere | Kept::Unreadable(_), InfoSignature::Absent) => {
             Ok(use_listed(Anchor::Nothing, None))
         }
     }
 }
 
-fn against_pin(pin: &Pin, listed: &Listed, signature: &InfoSignature, fresh: &Pin) -> Decision {
-    let mut change = difference(pin, listed);
-    let by_pin = |change, pin_next| Decision {
+/// Decides between the pinned recipients and those in `etcdr.json`. `new_pin` is recorded if a
+/// changed list is accepted.
+fn decide_with_pin(
+    pin: &Pin,
+    listed: &Listed,
+    signature: &InfoSignature,
+    new_pin: &Pin,
+) -> Decision {
+    let mut change = diff_against_pin(pin, listed);
+    let use_pinned = |change, updated_pin| Decision {
         recipients: pin.recipients.clone(),
         anchor: Anchor::Pin,
         repository_id: pin.repository_id.clone(),
-        pin: pin_next,
+        pin: updated_pin,
         change,
     };
+
     match signature {
-        // A list that was signed is believed only if nothing later is known, and only of the same
-        // repository: an old list, or that of another repository, can be put back by anybody.
+        // Trust a signed list only if it is newer than the pin and has the same repository ID. An
+        // attacker could replay an old list, or the list of another repository.
         InfoSignature::Good { signed_at } if change.is_of_content() => {
-            let known = pin.signed_at.unwrap_or(pin.pinned_at);
-            if change.repository_id.is_none() && *signed_at > known {
+            let pin_time = pin.signed_at.unwrap_or(pin.pinned_at);
+            if change.repository_id.is_none() && *signed_at > pin_time {
                 return Decision {
                     recipients: listed.recipients.clone(),
                     anchor: Anchor::Signature,
-                    pin: Some(pin.followed_by(fresh.clone())),
-                    ..by_pin(None, None)
+                    pin: Some(pin.followed_by(new_pin.clone())),
+                    ..use_pinned(None, None)
                 };
             }
+
             if change.repository_id.is_none() {
                 change.signature = Some("is valid, but for an older recipient list".to_owned());
             }
-            by_pin(Some(change), None)
+            use_pinned(Some(change), None)
         }
         InfoSignature::Good { signed_at } => {
-            let newer = pin.signed_at.is_none_or(|known| known < *signed_at);
-            let pin = newer.then(|| Pin { signed_at: Some(*signed_at), ..pin.clone() });
-            Decision { anchor: Anchor::Signature, ..by_pin(None, pin) }
+            let is_newer = pin.signed_at.is_none_or(|pinned| pinned < *signed_at);
+            let pin = is_newer.then(|| Pin { signed_at: Some(*signed_at), ..pin.clone() });
+            Decision { anchor: Anchor::Signature, ..use_pinned(None, pin) }
         }
         InfoSignature::Bad { reason } => {
             change.signature = Some(format!("is invalid: {reason}"));
-            by_pin(Some(change), None)
+            use_pinned(Some(change), None)
         }
-        InfoSignature::Absent => by_pin(change.is_of_content().then_some(change), None),
+        InfoSignature::Absent => use_pinned(change.is_of_content().then_some(change), None),
     }
 }
 
-fn difference(pin: &Pin, listed: &Listed) -> Change {
-    let set = |list: &[String]| list.iter().cloned().collect::<BTreeSet<_>>();
-    let (known, now) = (set(&pin.recipients), set(&listed.recipients));
+fn diff_against_pin(pin: &Pin, listed: &Listed) -> Change {
+    let to_set = |list: &[String]| list.iter().cloned().collect::<BTreeSet<_>>();
+    let pinned = to_set(&pin.recipients);
+    let current = to_set(&listed.recipients);
     let new_id = Some(&listed.repository_id).filter(|id| **id != pin.repository_id);
+
     Change {
-        added: now.difference(&known).cloned().collect(),
-        removed: known.difference(&now).cloned().collect(),
+        added: current.difference(&pinned).cloned().collect(),
+        removed: pinned.difference(&current).cloned().collect(),
         repository_id: new_id.cloned(),
         signature: None,
     }
@@ -226,7 +252,7 @@ mod tests {
         DateTime::from_timestamp(second, 0).unwrap()
     }
 
-    /// `a` is one recipient, `ab` are two, nothing is none.
+    /// Builds a recipient list with one recipient per character, so `ab` is two recipients.
     fn list(text: &str) -> Vec<String> {
         text.chars().map(String::from).collect()
     }
@@ -242,40 +268,41 @@ mod tests {
         })
     }
 
-    type Row = (&'static str, (&'static str, &'static str), InfoSignature, Kept, &'static str);
+    type Case = (&'static str, (&'static str, &'static str), InfoSignature, Kept, &'static str);
 
-    /// Every combination that matters: what is used, why, what is said, what is kept.
     #[test]
-    fn who_decides_whom_images_are_encrypted_to() {
+    fn recipients_follow_the_precedence_of_configuration_signature_and_pin() {
         use InfoSignature::Absent;
         let good = |second| InfoSignature::Good { signed_at: at(second) };
         let bad = || InfoSignature::Bad { reason: "x".to_owned() };
-        let gone = || Kept::Unreadable("x".to_owned());
-        // Configured; listed, and its id; signature; known. Used and why; what is said; pinned.
-        let rows: Vec<Row> = vec![
-            // The configuration counts, whatever else there is.
+        let unreadable = || Kept::Unreadable("x".to_owned());
+
+        // Configured recipients, listed recipients and repository ID, signature, local state, and
+        // the expected summary.
+        let cases: Vec<Case> = vec![
+            // The configuration always takes precedence.
             ("c", ("a", "id"), Absent, Kept::Nowhere, "c Configuration"),
             ("c", ("ax", "id"), bad(), pin("a", None), "c Configuration"),
             ("c", ("", "id"), good(200), Kept::Nothing, "c Configuration"),
-            // Nothing is known.
+            // There is no pin.
             ("", ("a", "id"), Absent, Kept::Nothing, "a FirstUse pin:a"),
             ("", ("", "id"), Absent, Kept::Nothing, " FirstUse pin:"),
             ("", ("a", "id"), Absent, Kept::Nowhere, "a Nothing"),
-            ("", ("a", "id"), Absent, gone(), "a Nothing"),
+            ("", ("a", "id"), Absent, unreadable(), "a Nothing"),
             ("", ("a", "id"), good(50), Kept::Nothing, "a Signature pin:a"),
             ("", ("a", "id"), good(50), Kept::Nowhere, "a Signature"),
-            ("", ("a", "id"), good(50), gone(), "a Signature"),
+            ("", ("a", "id"), good(50), unreadable(), "a Signature"),
             ("", ("a", "id"), bad(), Kept::Nothing, "refused"),
             ("", ("a", "id"), bad(), Kept::Nowhere, "refused"),
-            ("", ("a", "id"), bad(), gone(), "refused"),
-            // As it was.
+            ("", ("a", "id"), bad(), unreadable(), "refused"),
+            // The list matches the pin.
             ("", ("a", "id"), Absent, pin("a", None), "a Pin"),
             ("", ("ba", "id"), Absent, pin("ab", None), "ab Pin"),
             ("", ("", "id"), Absent, pin("", None), " Pin"),
             ("", ("a", "id"), good(50), pin("a", Some(50)), "a Signature"),
             ("", ("a", "id"), good(60), pin("a", Some(50)), "a Signature pin:a"),
             ("", ("a", "id"), bad(), pin("a", None), "a Pin said:signature"),
-            // Changed, and nobody has signed it.
+            // The list has changed without a valid signature.
             ("", ("ax", "id"), Absent, pin("a", None), "a Pin said:+x"),
             ("", ("x", "id"), Absent, pin("a", None), "a Pin said:+x-a"),
             ("", ("", "id"), Absent, pin("a", None), "a Pin said:-a"),
@@ -283,7 +310,7 @@ mod tests {
             ("", ("a", "other"), Absent, pin("a", None), "a Pin said:id"),
             ("", ("ax", "id"), bad(), pin("a", None), "a Pin said:+xsignature"),
             ("", ("ax", "id"), Absent, pin("a", Some(150)), "a Pin said:+x"),
-            // Changed, and signed: later, earlier, of another repository.
+            // The list has changed and is signed: newer, older, or for another repository.
             ("", ("ax", "id"), good(200), pin("a", None), "ax Signature pin:ax<a"),
             ("", ("ax", "id"), good(200), pin("a", Some(150)), "ax Signature pin:ax<a"),
             ("", ("ax", "id"), good(100), pin("a", Some(150)), "a Pin said:+xsignature"),
@@ -293,33 +320,40 @@ mod tests {
             ("", ("a", "other"), good(200), pin("a", None), "a Pin said:id"),
             ("", ("", "id"), good(200), pin("a", None), " Signature pin:<a"),
         ];
-        for (number, (configured, (recipients, id), signature, kept, expected)) in
-            rows.into_iter().enumerate()
+
+        for (index, (configured, (recipients, id), signature, local_state, expected)) in
+            cases.into_iter().enumerate()
         {
-            let (url, repository_id) = ("file:///r".to_owned(), id.to_owned());
-            let listed = Listed { url, repository_id, recipients: list(recipients) };
-            let decided = decide(&list(configured), &listed, &signature, &kept, at(300));
-            let found = decided.as_ref().map_or("refused".to_owned(), said);
-            assert_eq!(found, expected, "row {number}");
-            if let (Ok(decided), Kept::Pin(pin)) = (&decided, &kept) {
-                assert_eq!(decided.repository_id, pin.repository_id, "row {number}");
+            let listed = Listed {
+                url: "file:///r".to_owned(),
+                repository_id: id.to_owned(),
+                recipients: list(recipients),
+            };
+            let result = decide(&list(configured), &listed, &signature, &local_state, at(300));
+
+            let actual = result.as_ref().map_or("refused".to_owned(), summarize);
+            assert_eq!(actual, expected, "row {index}");
+            if let (Ok(decision), Kept::Pin(pin)) = (&result, &local_state) {
+                assert_eq!(decision.repository_id, pin.repository_id, "row {index}");
             }
         }
     }
 
-    fn said(decided: &Decision) -> String {
-        let mut text = format!("{} {:?}", decided.recipients.concat(), decided.anchor);
-        if let Some(change) = &decided.change {
+    /// Formats a decision as its recipients and anchor, followed by the reported change and the new
+    /// pin.
+    fn summarize(decision: &Decision) -> String {
+        let mut text = format!("{} {:?}", decision.recipients.concat(), decision.anchor);
+        if let Some(change) = &decision.change {
             text.push_str(" said:");
-            change.added.iter().for_each(|one| text.push_str(&format!("+{one}")));
-            change.removed.iter().for_each(|one| text.push_str(&format!("-{one}")));
+            change.added.iter().for_each(|recipient| text.push_str(&format!("+{recipient}")));
+            change.removed.iter().for_each(|recipient| text.push_str(&format!("-{recipient}")));
             text.push_str(if change.repository_id.is_some() { "id" } else { "" });
             text.push_str(if change.signature.is_some() { "signature" } else { "" });
             assert!(!change.to_string().is_empty());
         }
-        if let Some(pin) = &decided.pin {
+        if let Some(pin) = &decision.pin {
             text.push_str(&format!(" pin:{}", pin.recipients.concat()));
-            pin.earlier.iter().for_each(|one| text.push_str(&format!("<{}", one.concat())));
+            pin.earlier.iter().for_each(|earlier| text.push_str(&format!("<{}", earlier.concat())));
         }
         text
     }

@@ -1,4 +1,4 @@
-//! What is read out of images and segments: when changes were received, and some of their rows.
+//! Reads receive times and MVCC records from the bodies of segments and snapshots.
 
 use std::sync::Arc;
 
@@ -12,144 +12,153 @@ use etcdr_schemas::diagnose::uncarry;
 use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
 use tokio::task::spawn_blocking;
 
-/// A row, as etcd stores it.
+/// An MVCC record as etcd stores it: the revision key and the encoded key-value message.
 pub(crate) type Row = (RowKey, Vec<u8>);
 
-/// The change after a moment.
+/// The first archived change after a point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NextChange {
-    /// When it was received.
+    /// The time at which the change was received.
     pub at: DateTime<Utc>,
-    /// Whether that was late: it may have been made before the moment.
+    /// Whether the change was received late. If so, it may have been made before the point in time.
     pub late: bool,
 }
 
-/// The times of one segment, in order.
+/// The times at which the changes of one segment were received, in revision order.
 #[derive(Debug, Default)]
 pub(crate) struct Times(Vec<Received>);
 
 impl Times {
-    /// Adds those of a block.
+    /// Appends the times stored in a segment block.
     pub(crate) fn read(&mut self, block: &[u8]) -> Result<(), EngineError> {
         self.0.extend(segment::times(block)?);
         Ok(())
     }
 
-    /// The last revision that was there at a time; `None` where all were.
+    /// Returns the last revision received at or before `time`, or `None` if all of the segment's
+    /// changes had been received by then.
     pub(crate) fn until(&self, time: DateTime<Utc>) -> Option<Revision> {
         let millis = u64::try_from(time.timestamp_millis()).unwrap_or_default();
-        let next = self.0.get(self.0.partition_point(|one| one.millis <= millis))?;
+        let next = self.0.get(self.0.partition_point(|entry| entry.millis <= millis))?;
         Some(Revision(next.revision.0 - 1))
     }
 
-    /// When a revision was received.
+    /// Returns the time at which `revision` was received.
     pub(crate) fn at(&self, revision: Revision) -> Option<DateTime<Utc>> {
         self.change(revision).map(|change| change.at)
     }
 
-    /// The same, and whether that was late.
+    /// Returns the time at which `revision` was received, and whether it was received late.
     pub(crate) fn change(&self, revision: Revision) -> Option<NextChange> {
-        let after = self.0.partition_point(|one| one.revision <= revision);
-        let one = after.checked_sub(1).and_then(|at| self.0.get(at))?;
-        let at = DateTime::from_timestamp_millis(i64::try_from(one.millis).ok()?)?;
-        Some(NextChange { at, late: one.late })
+        let next_index = self.0.partition_point(|entry| entry.revision <= revision);
+        let entry = next_index.checked_sub(1).and_then(|index| self.0.get(index))?;
+        let at = DateTime::from_timestamp_millis(i64::try_from(entry.millis).ok()?)?;
+        Some(NextChange { at, late: entry.late })
     }
 }
 
-/// Reads the times of a segment, which come after its rows.
-pub(super) async fn times(
+/// Reads the receive times of a segment. They are stored in the blocks after the MVCC records.
+pub(super) async fn read_times(
     key: String,
     segment: Arc<OpenSegment>,
 ) -> Result<Times, RepositoryError> {
     let read = move || {
-        let (mut times, mut block) = (Times::default(), Vec::new());
-        for number in (0..segment.blocks()).rev() {
-            segment.unpack(number, &mut block)?;
+        let mut times = Times::default();
+        let mut block = Vec::new();
+        for index in (0..segment.blocks()).rev() {
+            segment.unpack(index, &mut block)?;
             if block.first() == Some(&b'R') {
                 break;
             }
-            times.read(&block).map_err(|error| of_engine(error, &key))?;
+            times.read(&block).map_err(|error| to_repository_error(error, &key))?;
         }
         Ok(times)
     };
-    blocking(read).await
+    run_blocking(read).await
 }
 
-/// Reads the rows of the last block of a segment that has any up to a revision.
-pub(super) async fn last_rows(
+/// Reads the MVCC records up to revision `up_to`, from the last block of a segment that has any.
+pub(super) async fn read_last_rows(
     key: String,
     segment: Arc<OpenSegment>,
     up_to: Revision,
 ) -> Result<Vec<Row>, RepositoryError> {
     let read = move || {
-        let (mut block, mut rows) = (Vec::new(), Vec::new());
-        for number in (0..segment.blocks()).rev() {
-            segment.unpack(number, &mut block)?;
-            let mut take = |at: RowKey, message: &[u8]| {
-                rows.extend((at.main <= up_to).then(|| (at, message.to_vec())));
+        let mut block = Vec::new();
+        let mut rows = Vec::new();
+        for index in (0..segment.blocks()).rev() {
+            segment.unpack(index, &mut block)?;
+            let mut collect_row = |row_key: RowKey, message: &[u8]| {
+                rows.extend((row_key.main <= up_to).then(|| (row_key, message.to_vec())));
                 Ok(())
             };
-            let decoded = Decoder::of_one_block().block(&block, &mut take);
-            decoded.map_err(|error| of_engine(error, &key))?;
+            let decoded = Decoder::of_one_block().block(&block, &mut collect_row);
+            decoded.map_err(|error| to_repository_error(error, &key))?;
+
             if !rows.is_empty() {
                 break;
             }
         }
         Ok(rows)
     };
-    blocking(read).await
+    run_blocking(read).await
 }
 
-/// Whether an image has rows, as [`super::KnownCluster::shares_rows`] says. That it is damaged is
-/// told when a moment is built from it.
-pub(super) async fn share(
+/// Checks whether snapshot data contains `rows`, for [`super::KnownCluster::shares_rows`]. Corrupt
+/// snapshot data is reported later, when a point in time is rebuilt from it.
+pub(super) async fn check_shared_rows(
     key: String,
     image: RandomImage,
     rows: Vec<Row>,
     compacted: Revision,
 ) -> Result<Option<bool>, RepositoryError> {
-    let compare = move || {
-        let compared = compare(&rows, image, compacted);
-        compared.map_err(|error| of_engine(error, &key))
-    };
-    blocking(compare).await
+    run_blocking(move || {
+        compare_rows(&rows, image, compacted).map_err(|error| to_repository_error(error, &key))
+    })
+    .await
 }
 
-fn compare(
+/// Compares `rows` with the records in a snapshot. Returns `Some(false)` if a record differs or is
+/// missing despite not being compacted, and `None` if no record could be compared.
+fn compare_rows(
     rows: &[Row],
     image: RandomImage,
     compacted: Revision,
 ) -> Result<Option<bool>, EngineError> {
     let db = Db::open(image)?;
     let Some(bucket) = db.bucket(buckets::KEY)? else { return Ok(None) };
-    let mut common = None;
-    for (at, message) in rows {
-        match db.get(&bucket, &at.encode())? {
-            Some(there) if there == *message => common = Some(true),
-            None if at.main <= compacted => {}
+
+    let mut is_match = None;
+    for (row_key, message) in rows {
+        match db.get(&bucket, &row_key.encode())? {
+            Some(stored) if stored == *message => is_match = Some(true),
+            None if row_key.main <= compacted => {}
             _ => return Ok(Some(false)),
         }
     }
-    Ok(common)
+    Ok(is_match)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RepositoryError> + Send + 'static,
 ) -> Result<T, RepositoryError> {
-    let done = spawn_blocking(work).await;
-    done.map_err(|error| RepositoryError::Worker(error.to_string()))?
+    let result = spawn_blocking(work).await;
+    result.map_err(|error| RepositoryError::Worker(error.to_string()))?
 }
 
-/// What the engine says of an object. An error of the repository comes out of it as it went in.
-fn of_engine(error: EngineError, key: &str) -> RepositoryError {
-    let (is_damage, reason) = (error.exit_code() == ExitCode::Damaged, error.to_string());
-    let carried = match error {
+/// Converts an engine error for the object `key`. If the engine error wraps a repository error,
+/// returns that original error.
+fn to_repository_error(error: EngineError, key: &str) -> RepositoryError {
+    let is_corrupt = error.exit_code() == ExitCode::Damaged;
+    let reason = error.to_string();
+    let original = match error {
         EngineError::Source { source } | EngineError::Read { source, .. } => uncarry(source).ok(),
         _ => None,
     };
-    match carried {
+
+    match original {
         Some(error) => error,
-        None if is_damage => {
+        None if is_corrupt => {
             RepositoryError::Damaged { key: key.to_owned(), reason, truncated: false }
         }
         None => RepositoryError::Worker(reason),

@@ -1,4 +1,4 @@
-//! Reads what decisions need.
+//! Reads the repository objects that a decision requests.
 
 use std::sync::Arc;
 
@@ -13,20 +13,22 @@ use tokio::sync::Mutex;
 
 use super::{Content, KnownCluster, Object, Read, Unread, bodies};
 
-/// Objects that are read at once.
-const AT_ONCE: usize = 16;
+/// The maximum number of objects to read concurrently.
+const MAX_CONCURRENT_READS: usize = 16;
 
-/// How often the listings are made anew while agents pack what they show.
-const MOST_OUTDATED: usize = 10;
+/// The maximum number of times that the listings are refreshed because listed objects have been
+/// merged or deleted.
+const MAX_LISTING_REFRESHES: usize = 10;
 
-/// Reads a cluster of a repository.
+/// Fills a [`KnownCluster`] with objects from one cluster's part of a repository.
 pub(crate) struct Reader<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) cluster: &'a ClusterName,
-    /// Keys that open snapshots and segments.
+    /// The decryption keys for snapshots and segments.
     pub(crate) identities: &'a Identities,
-    /// The segment that was opened last: its times are wanted, and often its rows, too.
-    opened: Mutex<Option<(String, Arc<OpenSegment>)>>,
+    /// The most recently opened segment and its object key. A read of a segment's times is often
+    /// followed by a read of its records.
+    last_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
 }
 
 impl<'a> Reader<'a> {
@@ -35,66 +37,73 @@ impl<'a> Reader<'a> {
         cluster: &'a ClusterName,
         identities: &'a Identities,
     ) -> Self {
-        Self { repository, cluster, identities, opened: Mutex::default() }
+        Self { repository, cluster, identities, last_segment: Mutex::default() }
     }
 
-    /// What is known before anything was read.
+    /// Creates an empty cache for this reader's cluster.
     pub(crate) fn nothing(&self, now: DateTime<Utc>) -> KnownCluster {
-        let (name, id) = (self.cluster.clone(), self.repository.id().to_owned());
-        KnownCluster::new(name, id, now, !self.identities.is_empty())
+        let repository_id = self.repository.id().to_owned();
+        KnownCluster::new(self.cluster.clone(), repository_id, now, !self.identities.is_empty())
     }
 
-    /// Asks until there is an answer, and reads what it lacks each time.
+    /// Calls `decide` repeatedly, reading the objects that it requests, until it returns a result.
     ///
     /// # Errors
-    /// When the store does not answer, or what it lists vanishes again and again.
+    /// Fails if the storage backend is unreachable, or if listed objects keep disappearing.
     pub(crate) async fn decide<T>(
         &self,
-        known: &mut KnownCluster,
+        cache: &mut KnownCluster,
         decide: impl Fn(&KnownCluster) -> Result<T, Unread>,
     ) -> Result<T, RepositoryError> {
-        let mut outdated = 0;
+        let mut refreshes = 0;
         loop {
-            let wanted = match decide(known) {
-                Ok(answer) => return Ok(answer),
+            let objects = match decide(cache) {
+                Ok(decision) => return Ok(decision),
                 Err(unread) => unread.into_objects(),
             };
-            match self.read(known, wanted).await {
-                // An agent has packed what was listed, or a prune has deleted it.
+
+            match self.read_into_cache(cache, objects).await {
+                // An agent has merged a listed segment, or a prune has deleted a listed object.
                 Err(error)
                     if error.store_fault() == Some(StoreFault::Missing)
-                        && outdated < MOST_OUTDATED =>
+                        && refreshes < MAX_LISTING_REFRESHES =>
                 {
-                    outdated += 1;
-                    known.forget_listings();
+                    refreshes += 1;
+                    cache.forget_listings();
                 }
-                read => read?,
+                result => result?,
             }
         }
     }
 
-    async fn read(
+    /// Reads `objects` concurrently and adds them to `cache`.
+    async fn read_into_cache(
         &self,
-        known: &mut KnownCluster,
-        wanted: Vec<Object>,
+        cache: &mut KnownCluster,
+        objects: Vec<Object>,
     ) -> Result<(), RepositoryError> {
-        let listing = known.snapshots().ok().cloned().unwrap_or_default();
-        let now = known.now;
-        let reads = wanted.into_iter().map(|object| self.content(object, &listing, now));
-        let mut reads = stream::iter(reads).buffered(AT_ONCE);
+        let listing = cache.snapshots().ok().cloned().unwrap_or_default();
+        let now = cache.now;
+
+        let reads = objects.into_iter().map(|object| self.read_object(object, &listing, now));
+        let mut reads = stream::iter(reads).buffered(MAX_CONCURRENT_READS);
         while let Some(content) = reads.next().await {
-            known.add(content?);
+            cache.add(content?);
         }
         Ok(())
     }
 
-    async fn content(
+    /// Reads one object. Only storage failures are returned as errors; other failures become part
+    /// of the content.
+    async fn read_object(
         &self,
         object: Object,
         listing: &Listing,
         now: DateTime<Utc>,
     ) -> Result<Content, RepositoryError> {
-        let (repository, cluster) = (self.repository, self.cluster);
+        let repository = self.repository;
+        let cluster = self.cluster;
+
         Ok(match object {
             Object::Snapshots => Content::Snapshots(Arc::new(repository.list(cluster).await?)),
             Object::Histories => Content::Histories(repository.histories(cluster).await?),
@@ -102,64 +111,82 @@ impl<'a> Reader<'a> {
             Object::Segments(id) => Content::Segments(id, repository.segments(cluster, id).await?),
             Object::Record(id) => {
                 let record = match repository.history(cluster, id).await {
-                    // Its segments say what it said.
+                    // A missing record is not fatal, because the segments contain the same
+                    // information.
                     Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                         Err(Arc::new(error))
                     }
-                    record => of_object(record)?,
+                    record => propagate_storage_error(record)?,
                 };
                 Content::Record(id, record)
             }
             Object::Manifest(id) => {
                 let manifest = repository.manifest(cluster, &id).await;
-                Content::Manifest(id, Box::new(of_object(manifest)?))
+                Content::Manifest(id, Box::new(propagate_storage_error(manifest)?))
             }
             Object::Named(name) => {
-                let found = repository.resolve_in(cluster, listing, &name, now).await;
-                Content::Named(name.to_string(), of_object(found)?.map(|found| found.id))
+                let resolved = repository.resolve_in(cluster, listing, &name, now).await;
+                Content::Named(
+                    name.to_string(),
+                    propagate_storage_error(resolved)?.map(|resolved| resolved.id),
+                )
             }
-            Object::Head(one) => {
-                let head = repository.segment_head(&one).await;
-                Content::Head(one.key().to_owned(), Box::new(of_object(head)?))
+            Object::Head(segment) => {
+                let head = repository.segment_head(&segment).await;
+                Content::Head(segment.key().to_owned(), Box::new(propagate_storage_error(head)?))
             }
-            Object::Times(one) => {
-                let key = one.key().to_owned();
-                let read = async { bodies::times(key.clone(), self.open(&one).await?).await };
-                Content::Times(key.clone(), of_object(read.await)?)
+            Object::Times(segment) => {
+                let key = segment.key().to_owned();
+                let read = async {
+                    bodies::read_times(key.clone(), self.open_segment(&segment).await?).await
+                };
+                Content::Times(key.clone(), propagate_storage_error(read.await)?)
             }
-            Object::LastRows(one, up_to) => {
-                let key = one.key().to_owned();
-                let read =
-                    async { bodies::last_rows(key.clone(), self.open(&one).await?, up_to).await };
-                Content::LastRows((key.clone(), up_to), of_object(read.await)?)
+            Object::LastRows(segment, up_to) => {
+                let key = segment.key().to_owned();
+                let read = async {
+                    bodies::read_last_rows(key.clone(), self.open_segment(&segment).await?, up_to)
+                        .await
+                };
+                Content::LastRows((key.clone(), up_to), propagate_storage_error(read.await)?)
             }
             Object::SharedRows { snapshot, image, compacted, rows } => {
-                let places = rows.iter().map(|(at, _)| *at).collect();
+                let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
                 let read = async {
-                    let opened = repository.open_image(&image, self.identities).await?.random();
-                    bodies::share(image.key.clone(), opened, rows, compacted).await
+                    let image_reader =
+                        repository.open_image(&image, self.identities).await?.random();
+                    bodies::check_shared_rows(image.key.clone(), image_reader, rows, compacted)
+                        .await
                 };
-                Content::SharedRows((snapshot, places), of_object(read.await)?)
+                Content::SharedRows((snapshot, row_keys), propagate_storage_error(read.await)?)
             }
         })
     }
 
-    async fn open(&self, one: &ListedSegment) -> Result<Arc<OpenSegment>, RepositoryError> {
-        let mut last = self.opened.lock().await;
-        if let Some((_, opened)) = last.as_ref().filter(|(key, _)| key == one.key()) {
+    /// Opens a segment, reusing the most recently opened one if it is the same.
+    async fn open_segment(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<Arc<OpenSegment>, RepositoryError> {
+        let mut cached = self.last_segment.lock().await;
+        if let Some((_, opened)) = cached.as_ref().filter(|(key, _)| key == segment.key()) {
             return Ok(Arc::clone(opened));
         }
-        let (_, opened) = self.repository.open_segment(one, self.identities).await?;
+
+        let (_, opened) = self.repository.open_segment(segment, self.identities).await?;
         let opened = Arc::new(opened);
-        *last = Some((one.key().to_owned(), Arc::clone(&opened)));
+        *cached = Some((segment.key().to_owned(), Arc::clone(&opened)));
         Ok(opened)
     }
 }
 
-/// A store that does not answer says nothing of an object; other errors do.
-fn of_object<T>(read: Result<T, RepositoryError>) -> Result<Read<T>, RepositoryError> {
-    match read {
+/// Returns a storage failure as the outer error, because it reveals nothing about the object. Any
+/// other error describes the object, and is returned as a cacheable inner error.
+fn propagate_storage_error<T>(
+    result: Result<T, RepositoryError>,
+) -> Result<Read<T>, RepositoryError> {
+    match result {
         Err(error) if error.store_fault().is_some() => Err(error),
-        read => Ok(read.map_err(Arc::new)),
+        result => Ok(result.map_err(Arc::new)),
     }
 }

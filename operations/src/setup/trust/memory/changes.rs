@@ -1,6 +1,7 @@
-//! Whether the archived changes that this machine has seen are still there. Where a part is missing
-//! between two others, these show it; a missing end, or a history that is gone as a whole, shows
-//! only to whoever remembers it.
+//! Detects the deletion of archived changes that this host has seen.
+//!
+//! A gap between two segments is visible in the repository itself. Only a local record can reveal
+//! that the end of a timeline, or a whole timeline, is missing.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,18 +17,18 @@ use super::Memory;
 use crate::setup::state::{SeenChanges, StateFolder};
 use crate::setup::trust::known::{KnownCluster, Reader, Unread};
 
-/// Archived changes that are gone, though nobody has deleted them for their age.
+/// A range of archived changes that is missing although retention has not deleted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MissingChanges {
-    /// Their history.
+    /// The timeline that the changes belong to.
     pub history: HistoryId,
-    /// The snapshot that it begins with.
+    /// The snapshot that the timeline starts from.
     pub base: SnapshotId,
-    /// The first revision that is gone.
+    /// The first missing revision.
     pub first: Revision,
-    /// The last one that is known to be.
+    /// The last revision that is known to be missing.
     pub last: Revision,
-    /// When that was received.
+    /// The time at which the last known missing change was received.
     pub at: DateTime<Utc>,
 }
 
@@ -53,318 +54,382 @@ impl MissingChanges {
         ])
     }
 
-    /// Whether a state of an etcd cluster came after them: the newest one is not lost then.
+    /// Returns `true` if these changes precede the given state of an etcd cluster, by time or by
+    /// revision. In that case, the latest state has not been lost.
     #[must_use]
     pub fn is_before(
         &self,
         cluster_id: Option<ClusterId>,
         revision: Revision,
-        at: DateTime<Utc>,
+        time: DateTime<Utc>,
     ) -> bool {
-        let same = cluster_id == Some(self.history.cluster_id);
-        at >= self.at || same && revision >= self.last
+        let is_same_cluster = cluster_id == Some(self.history.cluster_id);
+        time >= self.at || is_same_cluster && revision >= self.last
     }
 }
 
-/// The revisions that a segment holds, first and last.
-type Held = (Revision, Revision);
+/// The first and last revision that a segment contains.
+type RevisionRange = (Revision, Revision);
 
-/// A change that was archived, in a history that begins after `base`.
+/// A change that is known to have been archived.
 #[derive(Debug, Clone, Copy)]
-struct Archived {
+struct ArchivedChange {
+    /// The revision of the timeline's base snapshot.
     base: Revision,
     revision: Revision,
-    at: DateTime<Utc>,
+    received_at: DateTime<Utc>,
 }
 
-/// What is missing, as revisions, where no segment holds a change any more. `held` are the segments
-/// around it; what was deleted for its age is missing up to `pruned`, and what is older than
-/// `since` need not be there.
-fn missing(
-    archived: Archived,
-    held: &[Held],
-    pruned: Option<Revision>,
-    since: DateTime<Utc>,
+/// Returns the first and last revision of the gap around `change`, or `None` if the change is not
+/// missing.
+///
+/// `ranges` contains the revisions of the neighboring segments. A change is not missing if
+/// retention has deleted it (up to `pruned_until`), or if it was received before `retained_since`.
+fn find_gap(
+    change: ArchivedChange,
+    ranges: &[RevisionRange],
+    pruned_until: Option<Revision>,
+    retained_since: DateTime<Utc>,
 ) -> Option<(Revision, Revision)> {
-    let Archived { base, revision, at } = archived;
-    let is_held = held.iter().any(|(first, last)| (*first..=*last).contains(&revision));
-    if is_held || at < since || pruned >= Some(revision) {
+    let ArchivedChange { base, revision, received_at } = change;
+    let is_present = ranges.iter().any(|(first, last)| (*first..=*last).contains(&revision));
+    if is_present || received_at < retained_since || pruned_until >= Some(revision) {
         return None;
     }
-    let before = held.iter().map(|(_, last)| *last).filter(|last| *last < revision).max();
-    let before = before.max(pruned).unwrap_or_default().max(base);
-    let next = held.iter().map(|(first, _)| *first).filter(|first| *first > revision).min();
-    Some((Revision(before.0 + 1), next.map_or(revision, |next| Revision(next.0 - 1))))
+
+    let before_gap = ranges.iter().map(|(_, last)| *last).filter(|last| *last < revision).max();
+    let before_gap = before_gap.max(pruned_until).unwrap_or_default().max(base);
+    let after_gap = ranges.iter().map(|(first, _)| *first).filter(|first| *first > revision).min();
+    Some((Revision(before_gap.0 + 1), after_gap.map_or(revision, |next| Revision(next.0 - 1))))
 }
 
-/// What is there of one history.
-struct Line<'a> {
+/// A timeline that exists in the repository, with its listed segments.
+struct Timeline<'a> {
     history: HistoryId,
-    /// The snapshot that it begins with.
+    /// The snapshot that the timeline starts from.
     base: SnapshotId,
     segments: &'a [ListedSegment],
 }
 
-/// A change that must be there, and the segments around it.
-struct Expected {
-    line: (HistoryId, SnapshotId),
-    archived: Archived,
-    held: Vec<Held>,
+/// A change that must exist in the archive, with the revisions of the segments around it.
+struct ExpectedChange {
+    /// The timeline ID and the base snapshot.
+    timeline: (HistoryId, SnapshotId),
+    change: ArchivedChange,
+    ranges: Vec<RevisionRange>,
 }
 
-/// The archived changes that this machine has seen.
+/// The archived changes that this host has seen, as loaded from the local state.
 #[derive(Debug, Clone)]
 pub(crate) struct SeenArchive {
-    /// Those of all clusters, also of a repository that was there before.
-    all: Vec<SeenChanges>,
-    /// What is older need not be there.
-    since: DateTime<Utc>,
+    /// The entries for all clusters, including those from an earlier repository at the same URL.
+    entries: Vec<SeenChanges>,
+    /// The start of the retention period. Older changes need not exist.
+    retained_since: DateTime<Utc>,
 }
 
-/// What became of archived changes that were seen.
+/// The result of comparing the change archive with the local state.
 #[derive(Debug)]
 pub(crate) struct Compared {
-    /// What is gone.
+    /// The changes that are missing.
     pub(crate) gone: Vec<MissingChanges>,
-    /// What is to be remembered from now on.
-    seen: Vec<SeenChanges>,
+    /// The entries to store in the local state.
+    updated_entries: Vec<SeenChanges>,
 }
 
 impl Memory {
-    /// Compares the archived changes of a cluster with those that this machine has seen, remembers
-    /// what is new, and gives what is gone.
+    /// Returns the archived changes of `cluster` that are missing according to the local state, and
+    /// records any new changes.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store does not answer.
+    /// Returns [`Error::Store`] if the storage backend is unreachable.
     pub async fn missing_changes(
         &self,
         repository: &Repository,
         cluster: &ClusterName,
         now: DateTime<Utc>,
     ) -> Result<Vec<MissingChanges>, Error> {
-        let (none, seen) = (Identities::none(), self.archive(now));
-        let reader = Reader::new(repository, cluster, &none);
-        let mut known = reader.nothing(now);
-        let compared = reader.decide(&mut known, |known| compare(known, &seen)).await?;
-        self.remember(&seen, &compared);
-        Ok(compared.gone)
+        let no_identities = Identities::none();
+        let seen = self.archive(now);
+        let reader = Reader::new(repository, cluster, &no_identities);
+
+        let mut cache = reader.nothing(now);
+        let comparison = reader.decide(&mut cache, |cache| compare(cache, &seen)).await?;
+        self.remember(&seen, &comparison);
+        Ok(comparison.gone)
     }
 
-    /// What this machine has seen until now.
+    /// Reads the archived changes that this host has seen. Logs a failure and returns an empty
+    /// record.
     pub(crate) fn archive(&self, now: DateTime<Utc>) -> SeenArchive {
-        let keep = TimeDelta::from_std(self.keep.0).unwrap_or(TimeDelta::MAX);
-        let since = now.checked_sub_signed(keep).unwrap_or(DateTime::<Utc>::MIN_UTC);
-        let read = self.folder.as_ref().map(StateFolder::changes).transpose();
-        let all = read.unwrap_or_else(|error| {
+        let retention = TimeDelta::from_std(self.archive_retention.0).unwrap_or(TimeDelta::MAX);
+        let retained_since = now.checked_sub_signed(retention).unwrap_or(DateTime::<Utc>::MIN_UTC);
+
+        let result = self.folder.as_ref().map(StateFolder::changes).transpose();
+        let entries = result.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the change archive records in the local state");
             None
         });
-        SeenArchive { all: all.unwrap_or_default(), since }
+        SeenArchive { entries: entries.unwrap_or_default(), retained_since }
     }
 
-    /// Remembers what was found, where it is not what was known.
-    pub(crate) fn remember(&self, before: &SeenArchive, compared: &Compared) {
+    /// Writes the updated entries of `comparison` to the local state if they differ from
+    /// `previous`.
+    pub(crate) fn remember(&self, previous: &SeenArchive, comparison: &Compared) {
         let Some(folder) = &self.folder else { return };
-        if compared.seen != before.all
-            && let Err(error) = folder.write_changes(compared.seen.clone())
+        if comparison.updated_entries != previous.entries
+            && let Err(error) = folder.write_changes(comparison.updated_entries.clone())
         {
             tracing::debug!(%error, "cannot write the change archive records to the local state");
         }
     }
 
-    /// Records changes that this host has stored, unless later ones of their history are known.
+    /// Records changes that this host has uploaded, unless later changes of the same timeline are
+    /// already recorded.
     pub(crate) fn note_changes(&self, stored: SeenChanges) {
-        let before = self.archive(stored.at);
-        let is_same_history = |seen: &&mut SeenChanges| {
-            (&seen.repository_id, &seen.cluster) == (&stored.repository_id, &stored.cluster)
-                && seen.line() == stored.line()
+        let previous = self.archive(stored.at);
+        let is_same_timeline = |entry: &&mut SeenChanges| {
+            (&entry.repository_id, &entry.cluster) == (&stored.repository_id, &stored.cluster)
+                && entry.line() == stored.line()
         };
 
-        let mut seen = before.all.clone();
-        match seen.iter_mut().find(is_same_history) {
-            Some(known) if known.last >= stored.last => return,
-            Some(known) => *known = SeenChanges { accepted: known.accepted, ..stored },
-            None => seen.push(stored),
+        let mut entries = previous.entries.clone();
+        match entries.iter_mut().find(is_same_timeline) {
+            Some(existing) if existing.last >= stored.last => return,
+            Some(existing) => *existing = SeenChanges { accepted: existing.accepted, ..stored },
+            None => entries.push(stored),
         }
-        self.remember(&before, &Compared { gone: Vec::new(), seen });
+        self.remember(&previous, &Compared { gone: Vec::new(), updated_entries: entries });
     }
 
-    /// Accepts that changes after a snapshot are gone; `false` when none are known.
+    /// Accepts the loss of the archived changes after the snapshot `base`. Returns `false` if none
+    /// were recorded.
     pub(super) fn accept_changes(&self, base: &SnapshotId) -> std::io::Result<bool> {
         let Some(folder) = &self.folder else { return Ok(false) };
-        let mut seen = folder.changes()?;
-        let mut known = false;
-        for one in seen.iter_mut().filter(|one| one.base == *base) {
-            (one.last, one.accepted, known) = (base.revision(), true, true);
+        let mut entries = folder.changes()?;
+
+        let mut was_recorded = false;
+        for entry in entries.iter_mut().filter(|entry| entry.base == *base) {
+            entry.last = base.revision();
+            entry.accepted = true;
+            was_recorded = true;
         }
-        if known {
-            folder.write_changes(seen)?;
+
+        if was_recorded {
+            folder.write_changes(entries)?;
         }
-        Ok(known)
+        Ok(was_recorded)
     }
 }
 
-/// Compares the archived changes of a cluster with those that were seen.
-pub(crate) fn compare(known: &KnownCluster, archive: &SeenArchive) -> Result<Compared, Unread> {
-    let own = |one: &SeenChanges| {
-        (one.repository_id.as_str(), &one.cluster) == (known.repository_id.as_str(), &known.name)
+/// Compares a cluster's change archive with the changes that this host has seen.
+pub(crate) fn compare(cache: &KnownCluster, archive: &SeenArchive) -> Result<Compared, Unread> {
+    let is_same_cluster = |entry: &SeenChanges| {
+        (entry.repository_id.as_str(), &entry.cluster)
+            == (cache.repository_id.as_str(), &cache.name)
     };
-    let since = archive.since;
-    let (mut seen, mut all): (Vec<_>, Vec<_>) = archive.all.iter().cloned().partition(own);
-    seen.retain(|one| one.at >= since);
-    let lines = lines(known, &seen)?;
-    let expected = expected(known, &lines, &seen)?;
-    let mut gone = missing_of(&expected, None, since);
-    if !gone.is_empty() {
-        // What was deleted for its age is not missed.
-        gone = missing_of(&expected, Some(known.ledger()?), since);
+    let retained_since = archive.retained_since;
+    // The entries of other clusters are carried over unchanged.
+    let (mut seen, mut updated_entries): (Vec<_>, Vec<_>) =
+        archive.entries.iter().cloned().partition(is_same_cluster);
+    seen.retain(|entry| entry.at >= retained_since);
+
+    let timelines = timelines_to_check(cache, &seen)?;
+    let expected = expected_changes(cache, &timelines, &seen)?;
+    let mut missing = collect_missing(&expected, None, retained_since);
+    if !missing.is_empty() {
+        // Read the deletion log only when needed, to exclude changes that retention has deleted.
+        missing = collect_missing(&expected, Some(cache.ledger()?), retained_since);
     }
-    let is_gone = |line| gone.iter().any(|gone| (gone.history, gone.base) == line);
-    let newest = Unread::all(lines.iter().map(|line| line.newest(known)))?;
-    for (line, newest) in lines.iter().zip(newest) {
-        let seen = seen.iter().find(|seen| seen.line() == line.id());
-        let read = newest.map(|head| SeenChanges {
-            repository_id: known.repository_id.clone(),
-            cluster: known.name.clone(),
-            history: line.history,
-            base: line.base,
+    let has_gap = |id| missing.iter().any(|changes| (changes.history, changes.base) == id);
+
+    let latest_heads = Unread::all(timelines.iter().map(|timeline| timeline.latest_head(cache)))?;
+    for (timeline, latest_head) in timelines.iter().zip(latest_heads) {
+        let recorded = seen.iter().find(|entry| entry.line() == timeline.id());
+        let current = latest_head.map(|head| SeenChanges {
+            repository_id: cache.repository_id.clone(),
+            cluster: cache.name.clone(),
+            history: timeline.history,
+            base: timeline.base,
             last: head.last,
-            // A clock may be ahead.
-            at: head.to.min(known.now),
-            accepted: seen.is_some_and(|seen| seen.accepted),
+            // The writer's clock may be ahead of this host's.
+            at: head.to.min(cache.now),
+            accepted: recorded.is_some_and(|entry| entry.accepted),
         });
-        // What is gone stays known until it is there again, accepted, or too old. And one that
-        // cannot be read now may be gone tomorrow.
-        all.extend(if is_gone(line.id()) {
-            seen.cloned().or(read)
+
+        // Keep the entry for missing changes until they reappear, are accepted or expire. Also keep
+        // it if the latest segment is unreadable, because that segment may be deleted later.
+        updated_entries.extend(if has_gap(timeline.id()) {
+            recorded.cloned().or(current)
         } else {
-            read.or(seen.cloned())
+            current.or(recorded.cloned())
         });
     }
-    let is_there = |one: &SeenChanges| lines.iter().any(|line| line.id() == one.line());
-    let stays = |one: &SeenChanges| !is_there(one) && (one.accepted || is_gone(one.line()));
-    all.extend(seen.into_iter().filter(stays));
-    all.sort_by_key(|one| std::cmp::Reverse((one.at, one.history)));
-    Ok(Compared { gone, seen: all })
+
+    let exists =
+        |entry: &SeenChanges| timelines.iter().any(|timeline| timeline.id() == entry.line());
+    let should_keep =
+        |entry: &SeenChanges| !exists(entry) && (entry.accepted || has_gap(entry.line()));
+    updated_entries.extend(seen.into_iter().filter(should_keep));
+    updated_entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.history)));
+    Ok(Compared { gone: missing, updated_entries })
 }
 
-/// The segments around the changes that must be there: the first one of each history, and the last
-/// one that was seen.
-fn expected(
-    known: &KnownCluster,
-    lines: &[Line<'_>],
+/// Returns the changes that must exist: the first change of each timeline, and the last one that
+/// this host has seen.
+fn expected_changes(
+    cache: &KnownCluster,
+    timelines: &[Timeline<'_>],
     seen: &[SeenChanges],
-) -> Result<Vec<Expected>, Unread> {
-    let mut archived = Vec::new();
-    for line in lines {
-        let base = line.base.revision();
-        let seen = seen.iter().find(|seen| seen.line() == line.id());
-        let accepted = seen.is_some_and(|seen| seen.accepted);
-        let first = (!line.segments.is_empty() && !accepted)
-            .then_some((Revision(base.0 + 1), line.base.time()));
-        let last = seen.filter(|seen| seen.last > base).map(|seen| (seen.last, seen.at));
-        let changes = first.into_iter().chain(last);
-        archived.extend(changes.map(|(revision, at)| (line, Archived { base, revision, at })));
+) -> Result<Vec<ExpectedChange>, Unread> {
+    let mut changes = Vec::new();
+    for timeline in timelines {
+        let base = timeline.base.revision();
+        let recorded = seen.iter().find(|entry| entry.line() == timeline.id());
+        let is_accepted = recorded.is_some_and(|entry| entry.accepted);
+
+        let first = (!timeline.segments.is_empty() && !is_accepted)
+            .then_some((Revision(base.0 + 1), timeline.base.time()));
+        let last = recorded.filter(|entry| entry.last > base).map(|entry| (entry.last, entry.at));
+        for (revision, received_at) in first.into_iter().chain(last) {
+            changes.push((timeline, ArchivedChange { base, revision, received_at }));
+        }
     }
-    let around = archived.into_iter().map(|(line, archived)| {
-        let held = line.around(known, archived.revision)?;
-        Ok(Expected { line: line.id(), archived, held })
+
+    let with_ranges = changes.into_iter().map(|(timeline, change)| {
+        let ranges = timeline.ranges_around(cache, change.revision)?;
+        Ok(ExpectedChange { timeline: timeline.id(), change, ranges })
     });
-    let mut expected = Unread::all(around)?;
-    let is_there = |one: &&SeenChanges| lines.iter().any(|line| line.id() == one.line());
-    let lost = seen.iter().filter(|one| !is_there(one) && one.last > one.base.revision());
-    expected.extend(lost.map(|seen| Expected {
-        line: seen.line(),
-        archived: Archived { base: seen.base.revision(), revision: seen.last, at: seen.at },
-        held: Vec::new(),
+    let mut expected = Unread::all(with_ranges)?;
+
+    // Add the last seen change of each timeline that no longer exists.
+    let exists =
+        |entry: &&SeenChanges| timelines.iter().any(|timeline| timeline.id() == entry.line());
+    let deleted = seen.iter().filter(|entry| !exists(entry) && entry.last > entry.base.revision());
+    expected.extend(deleted.map(|entry| ExpectedChange {
+        timeline: entry.line(),
+        change: ArchivedChange {
+            base: entry.base.revision(),
+            revision: entry.last,
+            received_at: entry.at,
+        },
+        ranges: Vec::new(),
     }));
     Ok(expected)
 }
 
-/// What is missing of each history, with what the ledger says.
-fn missing_of(
-    expected: &[Expected],
+/// Returns one range of missing revisions for each affected timeline, excluding changes that the
+/// deletion log accounts for.
+fn collect_missing(
+    expected: &[ExpectedChange],
     ledger: Option<&Ledger>,
-    since: DateTime<Utc>,
+    retained_since: DateTime<Utc>,
 ) -> Vec<MissingChanges> {
-    let mut all = Vec::<MissingChanges>::new();
-    for Expected { line: (history, base), archived, held } in expected {
-        let pruned = ledger.and_then(|ledger| ledger.changes_until(*history));
-        let Some((first, last)) = missing(*archived, held, pruned, since) else { continue };
-        let one = MissingChanges { history: *history, base: *base, first, last, at: archived.at };
-        match all.iter_mut().find(|other| (other.history, other.base) == (*history, *base)) {
-            Some(known) => {
-                known.first = known.first.min(one.first);
-                (known.last, known.at) = (known.last.max(one.last), known.at.max(one.at));
+    let mut missing = Vec::<MissingChanges>::new();
+    for ExpectedChange { timeline: (history, base), change, ranges } in expected {
+        let pruned_until = ledger.and_then(|ledger| ledger.changes_until(*history));
+        let Some((first, last)) = find_gap(*change, ranges, pruned_until, retained_since) else {
+            continue;
+        };
+
+        let gap =
+            MissingChanges { history: *history, base: *base, first, last, at: change.received_at };
+        match missing.iter_mut().find(|other| (other.history, other.base) == (*history, *base)) {
+            Some(existing) => {
+                existing.first = existing.first.min(gap.first);
+                existing.last = existing.last.max(gap.last);
+                existing.at = existing.at.max(gap.at);
             }
-            None => all.push(one),
+            None => missing.push(gap),
         }
     }
-    all
+    missing
 }
 
-/// The histories that were seen, and the newest one of each etcd cluster.
-fn lines<'a>(known: &'a KnownCluster, seen: &[SeenChanges]) -> Result<Vec<Line<'a>>, Unread> {
-    let there = known.histories()?;
-    let mut wanted: BTreeSet<_> = seen.iter().map(|seen| seen.history).collect();
-    wanted.retain(|history| there.contains(history));
-    // They are in order.
-    let last = |(at, own): (usize, &HistoryId)| {
-        let next = there.get(at + 1);
-        next.is_none_or(|next| next.cluster_id != own.cluster_id).then_some(*own)
-    };
-    wanted.extend(there.iter().enumerate().filter_map(last));
-    let line = |history| {
-        let (segments, record) = (known.segments(history)?, known.record(history)?);
-        let (record, vouched) = match record {
-            Ok((record, vouched)) => (Some(record.base), *vouched),
+/// Returns the existing timelines that this host has seen, and the latest timeline of each etcd
+/// cluster.
+fn timelines_to_check<'a>(
+    cache: &'a KnownCluster,
+    seen: &[SeenChanges],
+) -> Result<Vec<Timeline<'a>>, Unread> {
+    let listed_ids = cache.histories()?;
+    let mut selected_ids: BTreeSet<_> = seen.iter().map(|entry| entry.history).collect();
+    selected_ids.retain(|history| listed_ids.contains(history));
+
+    // The IDs are sorted, so a cluster's latest timeline is the last one with its cluster ID.
+    for (index, id) in listed_ids.iter().enumerate() {
+        if listed_ids.get(index + 1).is_none_or(|next| next.cluster_id != id.cluster_id) {
+            selected_ids.insert(*id);
+        }
+    }
+
+    let load_timeline = |history| {
+        let segments = cache.segments(history)?;
+        let (record_base, is_trusted) = match cache.record(history)? {
+            Ok((record, is_trusted)) => (Some(record.base), *is_trusted),
             Err(_) => (None, false),
         };
-        // Its segments say it, too, and are signed in earlier versions, too.
-        let said = match segments.first().filter(|_| !vouched) {
-            Some(first) => head(known, first)?.and_then(|head| Some(head.begun.as_ref()?.base)),
+
+        // The first segment also names the base snapshot. Older etcdr versions signed segments, but
+        // not timeline records.
+        let segment_base = match segments.first().filter(|_| !is_trusted) {
+            Some(first) => {
+                usable_head(cache, first)?.and_then(|head| Some(head.begun.as_ref()?.base))
+            }
             None => None,
         };
-        let seen = seen.iter().find(|seen| seen.history == history).map(|seen| seen.base);
-        let base = said.or(record).or(seen);
-        Ok(base.map(|base| Line { history, base, segments }))
+        let seen_base = seen.iter().find(|entry| entry.history == history).map(|entry| entry.base);
+
+        let base = segment_base.or(record_base).or(seen_base);
+        Ok(base.map(|base| Timeline { history, base, segments }))
     };
-    Ok(Unread::all(wanted.into_iter().map(line))?.into_iter().flatten().collect())
+    Ok(Unread::all(selected_ids.into_iter().map(load_timeline))?.into_iter().flatten().collect())
 }
 
-/// The head of a segment; `None` where it is damaged, or not signed as it must be.
-fn head<'a>(
-    known: &'a KnownCluster,
-    one: &ListedSegment,
+/// Returns the header of a segment, or `None` if the header is corrupt or lacks a required
+/// signature.
+fn usable_head<'a>(
+    cache: &'a KnownCluster,
+    segment: &ListedSegment,
 ) -> Result<Option<&'a SegmentHead>, Unread> {
-    Ok(known.head(one)?.as_ref().ok())
+    Ok(cache.head(segment)?.as_ref().ok())
 }
 
-impl Line<'_> {
+impl Timeline<'_> {
     const fn id(&self) -> (HistoryId, SnapshotId) {
         (self.history, self.base)
     }
 
-    /// What the segments hold around a revision. One that cannot be read may hold it: that is told
-    /// as damage.
-    fn around(&self, known: &KnownCluster, at: Revision) -> Result<Vec<Held>, Unread> {
-        let mut held = Vec::new();
+    /// Returns the revision ranges of the segments on either side of `revision`.
+    ///
+    /// An unreadable segment is assumed to contain the revision, because it is reported as corrupt
+    /// rather than as missing.
+    fn ranges_around(
+        &self,
+        cache: &KnownCluster,
+        revision: Revision,
+    ) -> Result<Vec<RevisionRange>, Unread> {
+        let mut ranges = Vec::new();
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
-            let own = || self.segments.iter().filter(|one| one.kind == kind);
-            if let Some(before) = own().rfind(|one| one.first <= at) {
-                let last = head(known, before)?.map(|head| head.last);
-                held.push((before.first, last.unwrap_or(Revision(i64::MAX))));
+            let segments = || self.segments.iter().filter(|segment| segment.kind == kind);
+            if let Some(previous) = segments().rfind(|segment| segment.first <= revision) {
+                let last = usable_head(cache, previous)?.map(|head| head.last);
+                ranges.push((previous.first, last.unwrap_or(Revision(i64::MAX))));
             }
-            held.extend(own().find(|one| one.first > at).map(|one| (one.first, one.first)));
+            if let Some(next) = segments().find(|segment| segment.first > revision) {
+                ranges.push((next.first, next.first));
+            }
         }
-        Ok(held)
+        Ok(ranges)
     }
 
-    /// The head of the segment that reaches farthest.
-    fn newest<'a>(&self, known: &'a KnownCluster) -> Result<Option<&'a SegmentHead>, Unread> {
-        let of = |kind| self.segments.iter().rfind(|one| one.kind == kind);
-        let last = [SegmentKind::Pack, SegmentKind::Live].into_iter().filter_map(of);
-        let heads = Unread::all(last.map(|one| head(known, one)))?;
+    /// Returns the header of the segment that ends at the highest revision.
+    fn latest_head<'a>(&self, cache: &'a KnownCluster) -> Result<Option<&'a SegmentHead>, Unread> {
+        let last_of_kind = |kind| self.segments.iter().rfind(|segment| segment.kind == kind);
+        let last_segments =
+            [SegmentKind::Pack, SegmentKind::Live].into_iter().filter_map(last_of_kind);
+        let heads = Unread::all(last_segments.map(|segment| usable_head(cache, segment)))?;
+
         Ok(heads
             .into_iter()
             .flatten()
@@ -377,13 +442,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_archived_is_missed_unless_it_was_too_old() {
-        let at = |hour| DateTime::UNIX_EPOCH + TimeDelta::hours(hour);
-        // What is held around revision 50, of a history that begins after 10; what was deleted for
-        // its age; the hour in which it was received, where changes are kept since hour 100; what
-        // is missing.
-        type Row = (&'static str, &'static [(i64, i64)], Option<i64>, i64, Option<(i64, i64)>);
-        let rows: [Row; 12] = [
+    fn absent_change_is_reported_unless_pruned_or_expired() {
+        let at_hour = |hour| DateTime::UNIX_EPOCH + TimeDelta::hours(hour);
+        // The change at revision 50 belongs to a timeline that starts after revision 10, and
+        // changes are retained since hour 100. Each case has a name, the segment ranges, the last
+        // pruned revision, the hour at which the change was received, and the expected gap.
+        type Case = (&'static str, &'static [(i64, i64)], Option<i64>, i64, Option<(i64, i64)>);
+        let cases: [Case; 12] = [
             ("it is there", &[(11, 60)], None, 150, None),
             ("in a short one beside its pack", &[(11, 40), (45, 50)], None, 150, None),
             ("everything is gone", &[], None, 150, Some((11, 50))),
@@ -397,12 +462,17 @@ mod tests {
             ("a segment that cannot be read may have it", &[(11, i64::MAX)], None, 150, None),
             ("the next one begins at once", &[(11, 49), (51, 51)], None, 150, Some((50, 50))),
         ];
-        for (name, held, pruned, hour, expected) in rows {
-            let of = |(first, last): (i64, i64)| (Revision(first), Revision(last));
-            let held: Vec<_> = held.iter().copied().map(of).collect();
-            let archived = Archived { base: Revision(10), revision: Revision(50), at: at(hour) };
-            let found = missing(archived, &held, pruned.map(Revision), at(100));
-            assert_eq!(found, expected.map(of), "{name}");
+
+        for (name, ranges, pruned, hour, expected) in cases {
+            let to_range = |(first, last): (i64, i64)| (Revision(first), Revision(last));
+            let ranges: Vec<_> = ranges.iter().copied().map(to_range).collect();
+            let change = ArchivedChange {
+                base: Revision(10),
+                revision: Revision(50),
+                received_at: at_hour(hour),
+            };
+            let gap = find_gap(change, &ranges, pruned.map(Revision), at_hour(100));
+            assert_eq!(gap, expected.map(to_range), "{name}");
         }
     }
 }
