@@ -1,7 +1,7 @@
 //! Adds snapshots to a repository.
 //!
-//! [`capture`] saves a live cluster, together with the [`host_files`] of its host. [`import`] stores
-//! an existing snapshot file.
+//! [`capture`] takes a snapshot of a live cluster, and saves the [`host_files`] along with it.
+//! [`import`] stores an existing snapshot file.
 
 pub mod capture;
 pub mod host_files;

@@ -1,4 +1,7 @@
-//! One full snapshot of a live cluster: ask, stream, store, read back, record.
+//! Takes a full snapshot of a live cluster.
+//!
+//! A save queries the cluster, uploads the snapshot stream, reads the data back, and writes the
+//! manifest.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,7 +30,7 @@ use crate::support::schedule::in_window;
 use crate::{Clock, Error};
 use comparison::Comparison;
 use health::Health;
-use ingest::{Ingested, Target};
+use ingest::{IngestTarget, IngestedImage};
 use question::{NoAnswer, Question, ask};
 use source::Source;
 
@@ -53,39 +56,40 @@ pub mod quorum;
 pub(crate) mod source;
 pub(crate) mod v2_store;
 
-/// What to save, and how.
+/// The parameters of [`save`].
 pub struct SaveRequest {
-    /// Name of the cluster in the repository.
+    /// The cluster name under which the snapshot is stored.
     pub cluster: ClusterName,
-    /// Endpoints to choose from.
+    /// The endpoints from which the source member is chosen.
     pub endpoints: Vec<ConnectOptions>,
-    /// Revisions by which the chosen member may be behind the newest that answers.
+    /// The maximum number of revisions by which the source member may lag behind the most
+    /// up-to-date member that responds.
     pub max_lag: u64,
-    /// Time without progress after which the stream counts as dead.
+    /// The time without progress after which the snapshot stream is aborted.
     pub stall_timeout: Duration,
-    /// How the image is packed.
+    /// The compression and encryption options for the snapshot data.
     pub seal: SealOptions,
-    /// Files and folders of this host that are saved with it.
+    /// The host files and directories to save along with the snapshot.
     pub files: Vec<PathBuf>,
-    /// Signs the manifest.
+    /// The key that signs the manifest, or `None` to leave the manifest unsigned.
     pub signing_key: Option<SigningKey>,
-    /// Random part of the snapshot's id.
+    /// The random part of the snapshot ID.
     pub nonce: u32,
-    /// Version recorded in the manifest.
+    /// The etcdr version to record in the manifest.
     pub tool_version: String,
-    /// What the snapshot is taken for, where it is not taken by hand.
+    /// The reason why an agent takes the snapshot, or `None` for a manual save.
     pub trigger: Option<Trigger>,
-    /// How fast and for how long etcd may be asked; `None` as fast as it goes.
+    /// The limits on the rate and duration of the snapshot stream, or `None` for no limits.
     pub pace: Option<Arc<Pace>>,
-    /// How the members are compared before.
+    /// The policy for comparing the members' hashes before the snapshot is taken.
     pub agreement: AgreementPolicy,
 }
 
 impl SaveRequest {
-    /// A save by hand, as the settings describe it.
+    /// Creates the request for a manual save from the settings.
     ///
     /// # Errors
-    /// When the password or the signing key cannot be read.
+    /// Fails if the etcd password or the signing key cannot be read.
     pub fn new(
         settings: &Settings,
         recipients: Option<Recipients>,
@@ -111,23 +115,23 @@ impl SaveRequest {
     }
 }
 
-/// A snapshot that exists.
+/// A snapshot that has been committed to the repository.
 #[derive(Debug)]
 pub struct Saved {
-    /// Its manifest, as stored.
+    /// The manifest, as stored in the repository.
     pub manifest: Manifest,
-    /// What a person should check; the manifest's `suspect` reasons among them.
+    /// Problems that need attention, including the manifest's `suspect` reasons.
     pub warnings: Vec<String>,
-    /// What follows from what was asked for.
+    /// Informational messages that need no action.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// How it follows the other snapshots of its name. Not among the warnings: an agent shows it as
-    /// a state that lasts.
+    /// The relationship to earlier snapshots with the same cluster name. It is kept separate from
+    /// `warnings`, because an agent reports it as a persistent condition.
     pub succession: Succession,
-    /// Whether the cluster had no quorum.
+    /// Whether the cluster had lost quorum when the snapshot was taken.
     pub without_quorum: bool,
-    /// How long each stage took.
+    /// The duration of each stage of the save.
     pub stages: Stages,
 }
 
@@ -148,7 +152,7 @@ impl Saved {
         }
     }
 
-    /// What is to be said of the etcd clusters behind its name.
+    /// Returns the notices about other etcd clusters that use the same cluster name.
     #[must_use]
     pub fn lineage(&self) -> LineageRemarks {
         LineageRemarks::of(&self.manifest, &self.succession)
@@ -172,23 +176,24 @@ impl Saved {
     }
 }
 
-/// Takes one full snapshot, of the member that is asked when its data agrees with that of the
-/// others.
+/// Takes a full snapshot of the cluster and commits it to the repository.
 ///
-/// Only the stream is needed. What else is asked of etcd (status, members, alarms, a linearizable
-/// read, hashes) has short deadlines, and what is not answered is recorded in the manifest.
+/// Only the snapshot stream is required. All other etcd queries (status, members, alarms, a
+/// linearizable read and hashes) have short timeouts, and the manifest records those that fail.
 ///
-/// Of several members, hashes are compared first. Where a majority disagrees with the chosen
-/// member, one of the majority is saved in its place. Where there is no majority, one snapshot of
-/// each side is taken and marked suspect; the first that is returned is that of the chosen member.
-/// `gate` is asked right before a manifest is written: its refusal means that none is, and it may
-/// give a time after which it must not be written any more.
+/// The members' hashes are compared first. If a majority disagrees with the chosen member, the
+/// snapshot is taken from a member of that majority instead. If there is no majority, one snapshot
+/// is taken from each group of matching members and marked as suspect. The chosen member's
+/// snapshot is returned first.
 ///
-/// When this returns `Ok`, and only then, the snapshots exist.
+/// `gate` is consulted immediately before each manifest is written. It can reject the commit, or
+/// limit the time that the commit may take.
+///
+/// The snapshots are only guaranteed to exist if this function returns `Ok`.
 ///
 /// # Errors
-/// [`Error`], or that of the gate; no manifest was written, or, where there is no majority, not
-/// that of every side.
+/// Returns an [`Error`] or the gate's error. No manifest has been written in that case, except that
+/// some groups may already have been saved if there is no majority.
 pub async fn save<G: Gate>(
     repository: &Repository,
     request: SaveRequest,
@@ -196,15 +201,16 @@ pub async fn save<G: Gate>(
     progress: &Arc<dyn Progress>,
     gate: &G,
 ) -> Result<Vec<Saved>, G::Error> {
-    let began = Instant::now();
+    let examine_start = Instant::now();
     let source = source::choose(request.endpoints.clone(), request.max_lag).await?;
-    let cluster = source.status().map(|status| status.cluster_id);
-    let (health, earlier) = tokio::join!(
+    let cluster_id = source.status().map(|status| status.cluster_id);
+    let (health, previous) = tokio::join!(
         health::examine(&source),
-        comparison::earlier(repository, &request.cluster, cluster),
+        comparison::load_previous(repository, &request.cluster, cluster_id),
     );
-    let examine = began.elapsed();
-    let mut run = Saving {
+    let examine = examine_start.elapsed();
+
+    let mut context = SaveContext {
         repository,
         request: &request,
         clock,
@@ -212,69 +218,85 @@ pub async fn save<G: Gate>(
         health: &health,
         stages: Stages { examine, ..Stages::default() },
     };
-    // Hashes come before the stream and never beside it, also where there is one member only: etcd
-    // blocks writes while it computes one, and computes longer while it streams.
-    let asked = Instant::now();
-    let compared =
-        comparison::compare(&source, &health, &request.agreement, earlier, clock()).await;
-    run.stages.agreement = asked.elapsed();
-    let mut saved = Vec::new();
-    let sides = sides(source, &health, compared).await;
-    for (number, (source, compared)) in sides.into_iter().enumerate() {
-        let image = run.store_image(&source, number).await?;
-        saved.push(run.record(image, &source, compared, gate).await?);
+
+    // Request the hashes before opening the stream, even if there is only one member. etcd blocks
+    // writes while it computes a hash, and the computation takes longer during a snapshot.
+    let comparison_start = Instant::now();
+    let comparison =
+        comparison::compare_members(&source, &health, &request.agreement, previous, clock()).await;
+    context.stages.agreement = comparison_start.elapsed();
+
+    let mut snapshots = Vec::new();
+    let sources = select_sources(source, &health, comparison).await;
+    for (index, (source, comparison)) in sources.into_iter().enumerate() {
+        let image = context.store_image(&source, index).await?;
+        snapshots.push(context.write_manifest(image, &source, comparison, gate).await?);
     }
-    Ok(saved)
+    Ok(snapshots)
 }
 
-/// Time for a commit that no claim limits.
-const NO_LIMIT: Duration = Duration::from_secs(86_400);
+/// The timeout for a commit if the gate sets no limit.
+const DEFAULT_COMMIT_TIMEOUT: Duration = Duration::from_secs(86_400);
 
-/// Most sides of a cluster without majority that are saved.
-const MAX_SIDES: usize = 3;
+/// The maximum number of member groups that are saved when there is no majority.
+const MAX_SAVED_GROUPS: usize = 3;
 
-/// The members to save from: one, or one of each side where there is no majority.
-async fn sides(source: Source, health: &Health, compared: Comparison) -> Vec<(Source, Comparison)> {
-    let Some(own) = source.member() else { return vec![(source, compared)] };
-    let wanted = compared.verdict.sources(own);
-    let mut sides = Vec::new();
-    for members in wanted.into_iter().take(MAX_SIDES).filter(|members| !members.contains(&own)) {
-        if let Some(other) = reach_one(&members, health).await {
-            let compared = compared.seen_from(&other);
-            sides.push((other, compared));
+/// Returns the members to take snapshots from, each with the comparison result for its manifest.
+///
+/// This is a single member if there is a majority, and one member of each group otherwise.
+async fn select_sources(
+    source: Source,
+    health: &Health,
+    comparison: Comparison,
+) -> Vec<(Source, Comparison)> {
+    let Some(source_id) = source.member() else { return vec![(source, comparison)] };
+    let groups = comparison.verdict.sources(source_id).into_iter().take(MAX_SAVED_GROUPS);
+
+    let mut sources = Vec::new();
+    for group in groups.filter(|group| !group.contains(&source_id)) {
+        if let Some(other) = find_up_to_date_member(&group, health).await {
+            let comparison = comparison.for_source(&other);
+            sources.push((other, comparison));
         }
     }
-    // A majority that cannot be streamed from is no reason to have nothing: what there is, is
-    // marked suspect.
-    if sides.is_empty() || !compared.verdict.has_majority() {
-        sides.insert(0, (source, compared));
+
+    // If no member of the majority is usable, a suspect snapshot of the original source is better
+    // than no snapshot.
+    if sources.is_empty() || !comparison.verdict.has_majority() {
+        sources.insert(0, (source, comparison));
     }
-    sides
+    sources
 }
 
-/// The first of some members that has what the cluster has, after a wait for it; `None`, and a
-/// warning, when there is none.
-async fn reach_one(members: &[MemberId], health: &Health) -> Option<Source> {
+/// Returns the first member of `group` that catches up with the cluster, as confirmed by a
+/// linearizable read. The read is skipped without quorum. Logs a warning if no member qualifies.
+async fn find_up_to_date_member(group: &[MemberId], health: &Health) -> Option<Source> {
     let mut reason = "none of those members responded".to_owned();
-    for one in health.others.iter().filter(|one| members.contains(&one.status.member_id)) {
+    for member in health.others.iter().filter(|member| group.contains(&member.status.member_id)) {
         let read = match health.lost() {
-            None => ask(Question::LinearizableRead, one.client.current_revision()).await.map(drop),
+            None => {
+                ask(Question::LinearizableRead, member.client.current_revision()).await.map(drop)
+            }
             Some(_) => Ok(()),
         };
         match read {
             Ok(()) => {
-                let (client, options) = (one.client.clone(), one.options.clone());
-                return Some(Source { client, options, status: Ok(one.status.clone()) });
+                return Some(Source {
+                    client: member.client.clone(),
+                    options: member.options.clone(),
+                    status: Ok(member.status.clone()),
+                });
             }
-            Err(failed) => reason = failed.reason,
+            Err(failure) => reason = failure.reason,
         }
     }
+
     tracing::warn!(%reason, "cannot take a snapshot from the members whose data differs");
     None
 }
 
-/// One run of a save, which may take more than one snapshot.
-struct Saving<'a> {
+/// The state shared by all snapshots that one call to [`save`] takes.
+struct SaveContext<'a> {
     repository: &'a Repository,
     request: &'a SaveRequest,
     clock: &'a Clock,
@@ -283,96 +305,101 @@ struct Saving<'a> {
     stages: Stages,
 }
 
-/// Bytes that are stored and proven.
-struct Image {
-    ingested: Ingested,
+/// Snapshot data that has been uploaded and read back, but has no manifest yet.
+struct StoredImage {
+    ingested: IngestedImage,
     started_at: DateTime<Utc>,
-    /// For how long etcd's stream was open, where that was watched.
-    held: Option<Duration>,
+    /// The time for which the snapshot stream was open, or `None` if it was not measured.
+    stream_duration: Option<Duration>,
 }
 
-impl Saving<'_> {
-    /// Stores the bytes of one member. `number` counts the snapshots of one run, so that their ids
-    /// differ.
-    async fn store_image(&self, source: &Source, number: usize) -> Result<Image, Error> {
+impl SaveContext<'_> {
+    /// Uploads the snapshot stream of `source`. `index` numbers the snapshots of one save, so that
+    /// their IDs differ.
+    async fn store_image(&self, source: &Source, index: usize) -> Result<StoredImage, Error> {
         let started_at = (self.clock)();
         let pace = self.request.pace.as_deref();
-        let watched = self.request.pace.as_ref();
-        // Without quorum nobody writes, and a read that is waited for would slow down what may be
-        // the last chance.
-        let watched = watched.filter(|_| self.health.lost().is_none());
-        let _watching = watched.and_then(|pace| pace.watch(&source.client, &source.options));
-        // Counted from before the request: etcd opens its read transaction when the request
-        // arrives.
+
+        // Without quorum there are no writes to protect, and waiting for a read would slow down
+        // what may be the last chance of a backup.
+        let monitored_pace = self.request.pace.as_ref().filter(|_| self.health.lost().is_none());
+        let _monitor = monitored_pace.and_then(|pace| pace.watch(&source.client, &source.options));
+
+        // Start the timer first, because etcd opens its read transaction when the request arrives.
         pace.inspect(|pace| pace.opening());
-        let silent = self.health.silent;
-        let stream = source.open(silent, self.request.stall_timeout).await?;
+        let stream = source.open(self.health.silent, self.request.stall_timeout).await?;
         pace.inspect(|pace| pace.opened(stream.total()));
         self.progress.begin("saving", Some(stream.total()));
-        let number = u32::try_from(number).unwrap_or(u32::MAX);
-        let target = Target {
+
+        let nonce_offset = u32::try_from(index).unwrap_or(u32::MAX);
+        let target = IngestTarget {
             repository: self.repository,
             cluster: &self.request.cluster,
             seal: self.request.seal.clone(),
             started_at,
-            nonce: self.request.nonce.wrapping_add(number),
+            nonce: self.request.nonce.wrapping_add(nonce_offset),
             pace,
         };
-        let ingested = ingest::run(target, stream, self.progress).await?;
-        Ok(Image { ingested, started_at, held: pace.map(Pace::held) })
+        let ingested = ingest::store_stream(target, stream, self.progress).await?;
+        Ok(StoredImage { ingested, started_at, stream_duration: pace.map(Pace::held) })
     }
 
-    /// Writes the manifest.
-    async fn record<G: Gate>(
+    /// Stores the host files, then builds and commits the manifest for `image`.
+    async fn write_manifest<G: Gate>(
         &self,
-        image: Image,
+        image: StoredImage,
         source: &Source,
-        compared: Comparison,
+        comparison: Comparison,
         gate: &G,
     ) -> Result<Saved, G::Error> {
-        let Image { ingested: Ingested { id, proven, scanned, timing }, started_at, held } = image;
-        let (health, facts) = (self.health, scanned.facts);
-        let dissent = compared.verdict.suspect.iter().cloned();
-        let suspect: Vec<_> = dissent.chain(health.suspicions(facts.revision)).collect();
-        let unasked: Vec<_> = health.unasked.iter().chain(&compared.verdict.unasked).collect();
+        let StoredImage { ingested, started_at, stream_duration } = image;
+        let IngestedImage { id, verified, scanned, timing } = ingested;
+        let health = self.health;
+        let facts = scanned.facts;
+
+        let mismatches = comparison.verdict.suspect_reasons.iter().cloned();
+        let suspect: Vec<_> = mismatches.chain(health.suspicions(facts.revision)).collect();
+        let failed_queries: Vec<_> =
+            health.unasked.iter().chain(&comparison.verdict.failed_queries).collect();
+
         let mut warnings = health.warnings.clone();
-        warnings.extend(
-            unasked.iter().map(|failed| NoticeKind::EtcdQueryFailed.with(failed.sentence())),
-        );
-        let (files, unsaved) = self.store_host_files(&id).await;
-        warnings.extend(unsaved);
-        let recorded = bounded(&warnings);
-        warnings.splice(
-            0..0,
-            suspect.iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason.clone())),
-        );
-        let (status, in_use) = (source.status(), source.status().map(|one| one.db_size_in_use));
-        let (hash_kv, agreement) = compared.clone().record(id, started_at, in_use);
+        for failure in &failed_queries {
+            warnings.push(NoticeKind::EtcdQueryFailed.with(failure.sentence()));
+        }
+        let (files, file_warnings) = self.store_host_files(&id).await;
+        warnings.extend(file_warnings);
+        let manifest_warnings = truncate_warnings(&warnings);
+        let to_warning = |reason: &String| NoticeKind::SnapshotSuspect.with(reason.clone());
+        warnings.splice(0..0, suspect.iter().map(to_warning));
+
+        let db_size_in_use = source.status().map(|status| status.db_size_in_use);
+        let (hash_kv, agreement) =
+            comparison.clone().into_manifest_fields(id, started_at, db_size_in_use);
         let manifest = Manifest {
             format: manifest::FORMAT,
             kind: ImageKind::Full,
             id,
             cluster: self.request.cluster.clone(),
             repository_id: None,
-            cluster_id: status.map(|status| status.cluster_id),
+            cluster_id: source.status().map(|status| status.cluster_id),
             members: health.members.clone(),
-            source: source_entry(source, health, &facts),
+            source: manifest_source(source, health, &facts),
             revision: facts.revision,
             compact_revision: facts.compact_revision,
             raft_term: facts.raft_term,
             raft_index: facts.raft_index,
             db_size: facts.db_size,
-            db_size_in_use: in_use,
+            db_size_in_use,
             started_at,
             taken_at: None,
             finished_at: (self.clock)(),
-            image: proven.describe(scanned.plain_sha256),
+            image: verified.describe(scanned.plain_sha256),
             files,
             hash_kv,
             agreement: Some(agreement),
             alarms: health.alarms.clone(),
-            unasked: unasked.into_iter().map(NoAnswer::record).collect(),
-            warnings: recorded,
+            unasked: failed_queries.into_iter().map(NoAnswer::to_manifest_entry).collect(),
+            warnings: manifest_warnings,
             suspect,
             trigger: self.request.trigger.clone(),
             tool_version: self.request.tool_version.clone(),
@@ -380,17 +407,20 @@ impl Saving<'_> {
             replaces: None,
             extra: serde_json::Map::new(),
         };
-        let began = Instant::now();
-        let Committed { manifest, succession } = self.commit(manifest, proven, gate).await?;
-        let mut stages = Stages { commit: began.elapsed(), ..timing.into_stages(self.stages) };
-        if let Some(held) = held {
-            stages.stream = held;
-        }
+
+        let commit_start = Instant::now();
+        let Committed { manifest, succession } = self.commit(manifest, verified, gate).await?;
+        let mut stages =
+            Stages { commit: commit_start.elapsed(), ..timing.into_stages(self.stages) };
+        stages.stream = stream_duration.unwrap_or(stages.stream);
+
         let without_quorum = health.lost().is_some();
         Ok(Saved { without_quorum, stages, ..Saved::new(manifest, succession) }
             .with_notices(warnings.into_iter().chain(facts.empty_note())))
     }
 
+    /// Stores the configured host files for snapshot `id`, and returns their archive and any
+    /// warnings.
     async fn store_host_files(&self, id: &SnapshotId) -> (Option<FilesArchive>, Vec<Notice>) {
         let SaveRequest { cluster, files, seal, trigger, .. } = self.request;
         let agent = trigger.as_ref().map(|trigger| trigger.agent.clone());
@@ -398,25 +428,26 @@ impl Saving<'_> {
             .await
     }
 
-    /// Makes the snapshot exist. When the time is over, the request may still reach the store:
-    /// nobody knows then whether the manifest exists, and the error says so.
+    /// Commits the manifest if the gate allows it. After a timeout, the request may still reach the
+    /// storage backend, so the error reports that the outcome is unknown.
     async fn commit<G: Gate>(
         &self,
         manifest: Manifest,
-        proven: ProvenImage,
+        verified: ProvenImage,
         gate: &G,
     ) -> Result<Committed, G::Error> {
-        // Asked last, when the image is proven: while it streamed, another agent may have taken the
-        // tick over. The write must end within the limit, because after it another agent may
-        // commit.
+        // Consult the gate last, because another agent may have taken over the scheduled run during
+        // the upload. The write must finish within the limit, after which another agent may commit.
         let limit = match gate.may_commit(&manifest).await {
-            Ok(limit) => limit.unwrap_or(NO_LIMIT),
+            Ok(limit) => limit.unwrap_or(DEFAULT_COMMIT_TIMEOUT),
             Err(error) => {
-                // Whoever may commit has an image of its own; no manifest will name this one.
-                let _ = self.repository.discard(proven).await;
+                // The agent that may commit has its own snapshot data, so no manifest will refer to
+                // this upload.
+                let _ = self.repository.discard(verified).await;
                 return Err(error);
             }
         };
+
         let id = manifest.id;
         let commit = self.repository.commit(manifest, self.request.signing_key.as_ref());
         let committed = tokio::time::timeout(limit, commit).await;
@@ -424,25 +455,25 @@ impl Saving<'_> {
     }
 }
 
-// Who says whether a snapshot may be committed.
+// Permission to commit a snapshot.
 
-/// Decides, right before a manifest is written, whether it may be.
+/// A check that runs immediately before a manifest is written, and can prevent the commit.
 pub trait Gate: Send + Sync {
-    /// Why it may not be committed, or why there is nothing to commit.
+    /// The error returned when the gate rejects the commit, or when the save fails earlier.
     type Error: From<Error> + Send;
 
-    /// Whether a snapshot with this manifest may be committed, and for how long from now; `None`
-    /// for ever.
+    /// Checks that `manifest` may be committed, and returns the time left for the commit. `None`
+    /// means that there is no limit.
     ///
     /// # Errors
-    /// Then it must not be.
+    /// An error means that the manifest must not be written.
     fn may_commit<'a>(
         &'a self,
         manifest: &'a Manifest,
     ) -> BoxFuture<'a, Result<Option<Duration>, Self::Error>>;
 }
 
-/// The gate of a caller that contends with nobody.
+/// A [`Gate`] that allows every commit, for callers that do not compete for a lock.
 #[derive(Debug, Clone, Copy)]
 pub struct Always;
 
@@ -454,14 +485,15 @@ impl Gate for Always {
     }
 }
 
-// What a new snapshot says of the etcd clusters that are saved under its name. Pure.
+// Notices about etcd clusters that share a cluster name.
 
-/// What is to be said of how a snapshot follows the others of its name.
+/// Notices about the relationship of a new snapshot to earlier ones with the same cluster name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LineageRemarks {
-    /// Needs a look: other clusters save under this name, too.
+    /// A warning that other etcd clusters are backed up under the same name.
     pub warning: Option<String>,
-    /// Expected after a restore, and said once.
+    /// A note that the name has switched to another etcd cluster. This is expected after a restore,
+    /// and is reported only once.
     pub note: Option<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
@@ -470,36 +502,37 @@ pub struct LineageRemarks {
 etcdr_schemas::has_notices!(LineageRemarks { warning: Warning, note: Note });
 
 impl LineageRemarks {
-    /// Of a snapshot that was just written.
+    /// Creates the notices for a snapshot that has just been committed.
     #[must_use]
     pub fn of(manifest: &Manifest, succession: &Succession) -> Self {
         let name = &manifest.cluster;
-        let own = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
+        let cluster_id = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
+
         match succession {
             Succession::Same => Self::default(),
             Succession::Switched { from } => {
                 Self::default().with_notices([NoticeKind::ClusterSwitched.with(format!(
-                    "{name} now refers to etcd cluster {own} instead of {from}. This is expected \
-                     after a restore. Otherwise, two clusters are sharing one name, and each \
-                     needs its own --cluster name."
+                    "{name} now refers to etcd cluster {cluster_id} instead of {from}. This is \
+                     expected after a restore. Otherwise, two clusters are sharing one name, and \
+                     each needs its own --cluster name."
                 ))])
             }
             Succession::Interleaved { clusters } => {
-                let others = clusters.iter().filter(|id| Some(**id) != manifest.cluster_id);
-                let others: Vec<_> = others.map(ToString::to_string).collect();
+                let other_ids = clusters.iter().filter(|id| Some(**id) != manifest.cluster_id);
+                let other_ids: Vec<_> = other_ids.map(ToString::to_string).collect();
                 Self::default().with_notices([NoticeKind::ClusterInterleaved.with(message![
                     format!(
-                        "more than one etcd cluster is backed up under the name {name}: {own} \
-                         (this one) and {}. If etcd restarted empty after losing its data, \
-                         restore the other cluster with now@{}. If both clusters are live, give \
-                         each its own --cluster name, or set ",
-                        others.join(", "),
-                        others.first().map_or("ID", String::as_str)
+                        "more than one etcd cluster is backed up under the name {name}: \
+                         {cluster_id} (this one) and {}. If etcd restarted empty after losing its \
+                         data, restore the other cluster with now@{}. If both clusters are live, \
+                         give each its own --cluster name, or set ",
+                        other_ids.join(", "),
+                        other_ids.first().map_or("ID", String::as_str)
                     ),
                     Message::code("cluster"),
                     " in its configuration. Until then, ",
                     Message::code("latest"),
-                    format!(" is rejected as ambiguous, so use latest@{own}.")
+                    format!(" is rejected as ambiguous, so use latest@{cluster_id}.")
                 ])])
             }
         }
@@ -508,18 +541,19 @@ impl LineageRemarks {
 
 // Parts of a manifest.
 
-/// Most warnings that a manifest records, and the most characters of each.
-const MAX_WARNINGS: (usize, usize) = (32, 500);
+/// The maximum number of warnings in a manifest.
+const MAX_WARNINGS: usize = 32;
+/// The maximum length of each warning in a manifest, in characters.
+const MAX_WARNING_CHARS: usize = 500;
 
-/// Warnings as a manifest records them: a bounded number, each of bounded length.
-fn bounded(warnings: &[Notice]) -> Vec<String> {
-    let (most, characters) = MAX_WARNINGS;
-    let cut = |warning: &Notice| warning.text.chars().take(characters).collect();
-    warnings.iter().take(most).map(cut).collect()
+/// Returns the text of the warnings, limited in number and length to fit in a manifest.
+fn truncate_warnings(warnings: &[Notice]) -> Vec<String> {
+    let truncate = |warning: &Notice| warning.text.chars().take(MAX_WARNING_CHARS).collect();
+    warnings.iter().take(MAX_WARNINGS).map(truncate).collect()
 }
 
-/// Where the bytes came from, as far as the member said.
-fn source_entry(source: &Source, health: &Health, facts: &ImageFacts) -> ManifestSource {
+/// Builds the manifest's description of the member that the snapshot was taken from.
+fn manifest_source(source: &Source, health: &Health, facts: &ImageFacts) -> ManifestSource {
     let status = source.status();
     ManifestSource {
         member_id: source.member(),
@@ -530,52 +564,56 @@ fn source_entry(source: &Source, health: &Health, facts: &ImageFacts) -> Manifes
     }
 }
 
-// How long the stages of a capture took.
+// Timings.
 
-/// How long each stage of a capture took.
+/// The duration of each stage of a save.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stages {
-    /// Status, members, alarms.
+    /// The time spent querying the cluster's status, members and alarms.
     pub examine: Duration,
-    /// HashKV of all members.
+    /// The time spent comparing the members' HashKV values.
     pub agreement: Duration,
-    /// From the first to the last byte of etcd's stream: for so long its read transaction was open.
+    /// The time from the first to the last byte of the snapshot stream, during which etcd's read
+    /// transaction was open.
     pub stream: Duration,
-    /// From the last byte of the stream to the last byte in the store.
+    /// The time from the end of the snapshot stream until the upload completed.
     pub upload: Duration,
-    /// Reading the stored image back.
+    /// The time spent reading the stored snapshot data back.
     pub read_back: Duration,
-    /// Signature and manifest.
+    /// The time spent signing and writing the manifest.
     pub commit: Duration,
 }
 
-// How often a capture that failed is tried again, and after which pauses.
+// Retries.
 
-/// Longest pause between two tries.
-const MAX_PAUSE: Duration = Duration::from_secs(300);
+/// The maximum delay between two attempts.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
-/// The tries of one capture, which are counted: a whole capture costs etcd and the store more than
-/// a request, whose tries are limited by time.
+/// The retry budget and backoff for a failed snapshot.
+///
+/// Storage requests are retried for a limited time. Snapshots are retried a limited number of times
+/// instead, because each attempt is expensive for etcd and for the storage backend.
 #[derive(Debug, Clone, Copy)]
 pub struct Tries {
     backoff: Backoff,
-    left: u32,
-    failed: u32,
+    retries_left: u32,
+    failures: u32,
 }
 
 impl Tries {
-    /// As the configuration asks for them.
+    /// Creates a retry budget from the `capture` settings.
     #[must_use]
     pub const fn of(config: &CaptureConfig) -> Self {
-        let backoff = Backoff { first: config.retry_pause.0, most: MAX_PAUSE };
-        Self { backoff, left: config.retries, failed: 0 }
+        let backoff = Backoff { first: config.retry_pause.0, most: MAX_RETRY_DELAY };
+        Self { backoff, retries_left: config.retries, failures: 0 }
     }
 
-    /// The pause before the next try; `None` when there is none.
+    /// Records a failure and returns the delay before the next attempt, or `None` if no retries are
+    /// left. `random` determines the jitter.
     pub fn again(&mut self, random: u32) -> Option<Duration> {
-        self.left = self.left.checked_sub(1)?;
-        self.failed += 1;
-        Some(self.backoff.pause(self.failed, random))
+        self.retries_left = self.retries_left.checked_sub(1)?;
+        self.failures += 1;
+        Some(self.backoff.pause(self.failures, random))
     }
 }
 
@@ -586,13 +624,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tries_are_counted_and_pauses_grow() {
+    fn retries_are_limited_and_delays_grow() {
         let config =
             CaptureConfig { retries: 3, retry_pause: Span::seconds(5), ..Default::default() };
         let mut tries = Tries::of(&config);
-        let pauses = [(); 5].map(|()| tries.again(u32::MAX).map(|pause| pause.as_secs()));
-        assert_eq!(pauses, [Some(5), Some(10), Some(20), None, None]);
-        let none = CaptureConfig { retries: 0, ..config };
-        assert_eq!(Tries::of(&none).again(0), None);
+        let delays = [(); 5].map(|()| tries.again(u32::MAX).map(|delay| delay.as_secs()));
+        assert_eq!(delays, [Some(5), Some(10), Some(20), None, None]);
+
+        let no_retries = CaptureConfig { retries: 0, ..config };
+        assert_eq!(Tries::of(&no_retries).again(0), None);
     }
 }

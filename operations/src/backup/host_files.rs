@@ -1,5 +1,7 @@
-//! What a new machine needs besides etcd's data (`files` in the configuration): read from this
-//! host for a snapshot, and written back.
+//! Saves and restores host files (`files` in the configuration).
+//!
+//! Host files are the certificates, keys and static pod manifests that a replacement host needs in
+//! addition to etcd's data.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -17,9 +19,9 @@ use crate::kubernetes::kubeadm::{API_SERVER, StaticPod};
 
 pub mod coverage;
 
-/// Upper bound of all files together, in bytes. Those of a control-plane host have 100 KiB.
-const MAX_BYTES: u64 = 4 << 20;
-/// Most files and folders that are looked at.
+/// The maximum total size of all host files. A control-plane host has about 100 KiB.
+const MAX_TOTAL_BYTES: u64 = 4 << 20;
+/// The maximum number of files and directories to visit.
 const MAX_ENTRIES: usize = 1000;
 
 /// Files that many healthy hosts lack. kubeadm writes `super-admin.conf` on the first host only,
@@ -27,7 +29,7 @@ const MAX_ENTRIES: usize = 1000;
 const OPTIONAL_FILES: [&str; 2] = ["super-admin.conf", "instance-config.yaml"];
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
-/// Why a repository without recipients gets no files.
+/// Returns the warning that host files are not saved to an unencrypted repository.
 pub(crate) fn not_encrypted() -> Notice {
     NoticeKind::FilesUnencrypted.with(message![
         Message::code("files"),
@@ -36,31 +38,35 @@ pub(crate) fn not_encrypted() -> Notice {
     ])
 }
 
-/// The files that could be read, and a warning for each other one.
+/// The host files that were read, and a warning for each file that was skipped.
 #[derive(Debug, Default)]
-pub(crate) struct Collected {
+pub(crate) struct CollectedFiles {
     pub(crate) files: BTreeMap<PathBuf, HostFile>,
     pub(crate) warnings: Vec<Notice>,
     /// The inode number and change time of each file, taken before it was read.
     versions: BTreeMap<PathBuf, (u64, i64, i64)>,
-    bytes: u64,
-    entries: usize,
+    total_bytes: u64,
+    entry_count: usize,
 }
 
-/// Reads files, and folders with all below them. With the manifest of an API server come the files
-/// that its flags name: the encryption configuration has no fixed place.
-pub(crate) fn collect(paths: &[PathBuf]) -> Collected {
-    let mut all = Collected::default();
+/// Reads the given files, and the given directories recursively.
+///
+/// If they include the API server's static pod manifest, the files named in its flags are read too,
+/// because the encryption configuration has no fixed path.
+pub(crate) fn collect(paths: &[PathBuf]) -> CollectedFiles {
+    let mut collected = CollectedFiles::default();
     for path in paths {
-        all.add_configured(&path.components().collect::<PathBuf>());
+        collected.add_configured(&path.components().collect::<PathBuf>());
     }
-    let api_server = all.files.values().find(|file| file.path.ends_with(API_SERVER));
+
+    let api_server = collected.files.values().find(|file| file.path.ends_with(API_SERVER));
     let api_server = api_server.and_then(StaticPod::saved);
     for path in api_server.iter().flat_map(StaticPod::files) {
-        all.add(&path, fs::metadata(&path));
+        collected.add(&path, fs::metadata(&path));
     }
-    all.move_files_out_of_links();
-    all
+
+    collected.move_files_out_of_links();
+    collected
 }
 
 /// Returns the file or directory that a link points to, if both are in the same directory.
@@ -69,7 +75,7 @@ fn sibling_target(link: &Path, target: &Path) -> Option<PathBuf> {
     (link.with_file_name(target) == sibling && link.exists()).then_some(sibling)
 }
 
-impl Collected {
+impl CollectedFiles {
     /// Returns a value that changes with the files and reveals nothing about their contents.
     fn fingerprint(&self) -> Sha256Digest {
         let mut text = Vec::new();
@@ -80,6 +86,7 @@ impl Collected {
         Sha256Digest::of(&text)
     }
 
+    /// Adds a path from the configuration. A missing optional file is skipped without a warning.
     fn add_configured(&mut self, path: &Path) {
         // A link to a file is followed, because its target would not be saved.
         let metadata = if path.is_dir() { fs::symlink_metadata(path) } else { fs::metadata(path) };
@@ -90,11 +97,12 @@ impl Collected {
         }
     }
 
-    /// Gives files that were named through a saved link their real path. An archive with an entry
-    /// below a link is rejected when it is read.
+    /// Moves files whose path leads through a saved symlink to their real path. An archive with an
+    /// entry below a symlink would be rejected when it is read.
     fn move_files_out_of_links(&mut self) {
-        let is_below_link =
-            |path: &&PathBuf| path.ancestors().skip(1).any(|above| self.files.contains_key(above));
+        let is_below_link = |path: &&PathBuf| {
+            path.ancestors().skip(1).any(|ancestor| self.files.contains_key(ancestor))
+        };
         let below_links: Vec<_> = self.files.keys().filter(is_below_link).cloned().collect();
 
         for path in below_links {
@@ -107,8 +115,9 @@ impl Collected {
         }
     }
 
+    /// Adds a file or directory, or records a warning if it cannot be read.
     fn add(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
-        self.entries += 1;
+        self.entry_count += 1;
         if let Err(error) = metadata.and_then(|metadata| self.read(path, &metadata)) {
             self.warnings.push(NoticeKind::FilesSkipped.with(message![
                 format!("cannot save host file {} (listed in ", path.display()),
@@ -118,6 +127,7 @@ impl Collected {
         }
     }
 
+    /// Reads a file, a symlink or a directory tree into this collection.
     fn read(&mut self, path: &Path, metadata: &fs::Metadata) -> io::Result<()> {
         if path.components().any(|part| part == Component::ParentDir) {
             return Err(io::Error::other("the path contains `..`"));
@@ -125,9 +135,10 @@ impl Collected {
         if self.files.contains_key(path) {
             return Ok(());
         }
+
         if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
-                if self.entries >= MAX_ENTRIES {
+                if self.entry_count >= MAX_ENTRIES {
                     return Err(io::Error::other(format!(
                         "there are more than {MAX_ENTRIES} files"
                     )));
@@ -137,10 +148,12 @@ impl Collected {
             }
             return Ok(());
         }
+
         let mut linked_directory = None;
         let content = if metadata.is_symlink() {
-            // The kubelet finds its certificate by a link beside it, and refuses a file there.
-            // kubespray links `pki` to `ssl`. What a link elsewhere leads to would not come back.
+            // Preserve links within a directory. The kubelet expects its certificate to be such a
+            // link and rejects a regular file, and kubespray links `pki` to `ssl`. Follow any other
+            // link, because its target would not be restored.
             let target = fs::read_link(path)?;
             let Some(sibling) = sibling_target(path, &target) else {
                 return self.read(path, &fs::metadata(path)?);
@@ -148,20 +161,28 @@ impl Collected {
             linked_directory = Some(sibling).filter(|sibling| sibling.is_dir());
             FileContent::Link(target)
         } else if metadata.is_file() {
-            let (mut bytes, left) = (Vec::new(), MAX_BYTES - self.bytes);
-            if File::open(path)?.take(left + 1).read_to_end(&mut bytes)? as u64 > left {
-                let most = MAX_BYTES >> 20;
+            let mut bytes = Vec::new();
+            let remaining = MAX_TOTAL_BYTES - self.total_bytes;
+            if File::open(path)?.take(remaining + 1).read_to_end(&mut bytes)? as u64 > remaining {
+                let limit_mib = MAX_TOTAL_BYTES >> 20;
                 return Err(io::Error::other(format!(
-                    "the host files exceed the total size limit of {most} MiB"
+                    "the host files exceed the total size limit of {limit_mib} MiB"
                 )));
             }
-            self.bytes += bytes.len() as u64;
+            self.total_bytes += bytes.len() as u64;
             FileContent::Bytes(bytes)
         } else {
             return Err(io::Error::other("not a regular file or directory"));
         };
-        let (mode, uid, gid) = (metadata.mode() & 0o777, metadata.uid(), metadata.gid());
-        self.files.insert(path.into(), HostFile { path: path.into(), mode, uid, gid, content });
+
+        let file = HostFile {
+            path: path.into(),
+            mode: metadata.mode() & 0o777,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            content,
+        };
+        self.files.insert(path.into(), file);
         self.versions
             .insert(path.into(), (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()));
 
@@ -172,7 +193,8 @@ impl Collected {
     }
 }
 
-/// Stores the files for a snapshot. What fails is a warning: etcd's data is saved all the same.
+/// Reads and stores the host files for snapshot `id`. Failures are returned as warnings, so that
+/// etcd's data is still saved.
 pub(crate) async fn store(
     repository: &Repository,
     cluster: &ClusterName,
@@ -185,25 +207,27 @@ pub(crate) async fn store(
         return (None, Vec::new());
     }
     let Some(recipients) = recipients else { return (None, vec![not_encrypted()]) };
-    let failed = |error: &dyn std::error::Error| {
+
+    let failure_warning = |error: &dyn std::error::Error| {
         vec![NoticeKind::FilesNotSaved.with(message![
             Message::code("files"),
             format!(" is set, but the host files could not be saved: {error}")
         ])]
     };
+
     let paths = paths.to_vec();
-    let read = spawn_blocking(move || (collect(&paths), agent.or_else(host_name)));
-    let (collected, host) = match read.await {
+    let task = spawn_blocking(move || (collect(&paths), agent.or_else(host_name)));
+    let (collected, host) = match task.await {
         Ok((collected, _)) if collected.files.is_empty() => return (None, collected.warnings),
-        Ok(read) => read,
-        Err(error) => return (None, failed(&error)),
+        Ok(output) => output,
+        Err(error) => return (None, failure_warning(&error)),
     };
 
     let fingerprint = Some(collected.fingerprint());
     let files = collected.files.into_values().collect();
     match repository.store_host_files(cluster, id, files, recipients).await {
         Ok(archive) => (Some(FilesArchive { host, fingerprint, ..archive }), collected.warnings),
-        Err(error) => (None, failed(&error)),
+        Err(error) => (None, failure_warning(&error)),
     }
 }
 
@@ -211,34 +235,37 @@ fn host_name() -> Option<String> {
     Some(fs::read_to_string(HOST_NAME_FILE).ok()?.trim().to_owned())
 }
 
-/// Writes files below a new folder that only its owner can enter.
+/// Writes `files` into a new directory that only its owner can access.
 ///
 /// # Errors
-/// When the folder exists, or a file cannot be written.
-pub fn export(files: &[HostFile], folder: &Path) -> io::Result<()> {
-    DirBuilder::new().mode(0o700).create(folder)?;
+/// Fails if the directory already exists or a file cannot be written.
+pub fn export(files: &[HostFile], directory: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(directory)?;
     for file in files {
-        write(file, &folder.join(file.path.strip_prefix("/").map_err(io::Error::other)?))?;
+        let relative_path = file.path.strip_prefix("/").map_err(io::Error::other)?;
+        write(file, &directory.join(relative_path))?;
     }
     Ok(())
 }
 
-/// Writes a file whole, with its mode, and for root with its owner. Nothing is replaced.
-pub(crate) fn write(file: &HostFile, to: &Path) -> io::Result<()> {
-    if let Some(folder) = to.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+/// Writes a host file atomically with its saved mode and, when run as root, its saved owner. Never
+/// replaces an existing file.
+pub(crate) fn write(file: &HostFile, destination: &Path) -> io::Result<()> {
+    if let Some(parent) = destination.parent() {
+        DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
     }
     let bytes = match &file.content {
-        FileContent::Link(target) => return symlink(target, to),
+        FileContent::Link(target) => return symlink(target, destination),
         FileContent::Bytes(bytes) => bytes,
     };
-    let mut out = OutFile::create(to).map_err(io::Error::other)?;
-    io::Write::write_all(&mut out, bytes)?;
-    match chown(out.now_at(), Some(file.uid), Some(file.gid)) {
+
+    let mut output = OutFile::create(destination).map_err(io::Error::other)?;
+    io::Write::write_all(&mut output, bytes)?;
+    match chown(output.now_at(), Some(file.uid), Some(file.gid)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
         other => other?,
     }
-    out.set_mode(file.mode).and_then(|()| out.commit()).map_err(io::Error::other)
+    output.set_mode(file.mode).and_then(|()| output.commit()).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -248,9 +275,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_saved_is_named_and_the_rest_is_saved() {
-        type Plant = fn(&Path);
-        let rows: [(Plant, &str); 5] = [
+    fn unreadable_paths_produce_warnings_and_other_files_are_saved() {
+        type CreateBadPath = fn(&Path);
+        let cases: [(CreateBadPath, &str); 5] = [
             (|_| {}, "No such file"),
             (|path| fs::write(path, vec![0; 5 << 20]).unwrap(), "limit of 4 MiB"),
             (|path| drop(UnixListener::bind(path).unwrap()), "not a regular file"),
@@ -264,22 +291,27 @@ mod tests {
                 "there are more than 1000 files",
             ),
         ];
-        for (plant, reason) in rows {
-            let folder = tempfile::tempdir().unwrap();
-            let [bad, good] = ["bad", "good"].map(|name| folder.path().join(name));
-            plant(&bad);
+
+        for (create_bad_path, reason) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let [bad, good] = ["bad", "good"].map(|name| dir.path().join(name));
+            create_bad_path(&bad);
             fs::write(&good, "key").unwrap();
-            let found = collect(&[bad, good.clone()]);
-            assert!(found.warnings.iter().any(|warning| warning.text.contains(reason)), "{reason}");
-            assert_eq!(found.files.into_keys().collect::<Vec<_>>(), [good]);
+
+            let collected = collect(&[bad, good.clone()]);
+            assert!(
+                collected.warnings.iter().any(|warning| warning.text.contains(reason)),
+                "{reason}"
+            );
+            assert_eq!(collected.files.into_keys().collect::<Vec<_>>(), [good]);
         }
     }
 
     #[test]
     fn files_that_only_some_hosts_have_are_saved_or_skipped_silently() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let paths = ["super-admin.conf", "instance-config.yaml", "admin.conf"]
-            .map(|name| folder.path().join(name));
+            .map(|name| dir.path().join(name));
         let absent = collect(&paths);
         assert_eq!(absent.warnings.len(), 1);
         assert!(absent.warnings[0].text.contains("/admin.conf"));
@@ -299,50 +331,51 @@ mod tests {
             &[""],
         ];
         for is_absolute in [false, true] {
-            let folder = tempfile::tempdir().unwrap();
-            let root = folder.path().canonicalize().unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().canonicalize().unwrap();
             fs::create_dir_all(root.join("ssl/etcd")).unwrap();
             fs::write(root.join("ssl/etcd/ca.key"), "key").unwrap();
             let target = if is_absolute { root.join("ssl") } else { "ssl".into() };
             symlink(&target, root.join("pki")).unwrap();
 
             for names in configurations {
-                let found = collect(&names.iter().map(|name| root.join(name)).collect::<Vec<_>>());
+                let collected =
+                    collect(&names.iter().map(|name| root.join(name)).collect::<Vec<_>>());
                 let saved: Vec<_> =
-                    found.files.into_values().map(|file| (file.path, file.content)).collect();
+                    collected.files.into_values().map(|file| (file.path, file.content)).collect();
                 let expected = [
                     (root.join("pki"), FileContent::Link(target.clone())),
                     (root.join("ssl/etcd/ca.key"), FileContent::Bytes("key".into())),
                 ];
                 assert_eq!(saved, expected, "{names:?}");
-                assert!(found.warnings.is_empty(), "{names:?}");
+                assert!(collected.warnings.is_empty(), "{names:?}");
             }
         }
     }
 
     #[test]
-    fn the_fingerprint_follows_every_change_and_not_the_contents() {
+    fn fingerprint_changes_on_every_modification_even_with_equal_contents() {
         type Change = fn(&Path) -> io::Result<()>;
         let changes: [Change; 5] = [
-            |folder| fs::write(folder.join("a"), "2"),
-            // The contents are the same as at first.
-            |folder| fs::write(folder.join("a"), "1"),
-            |folder| fs::write(folder.join("b"), "1"),
-            |folder| fs::rename(folder.join("b"), folder.join("c")),
-            |folder| fs::remove_file(folder.join("a")),
+            |dir| fs::write(dir.join("a"), "2"),
+            // Restore the original contents.
+            |dir| fs::write(dir.join("a"), "1"),
+            |dir| fs::write(dir.join("b"), "1"),
+            |dir| fs::rename(dir.join("b"), dir.join("c")),
+            |dir| fs::remove_file(dir.join("a")),
         ];
-        let folder = tempfile::tempdir().unwrap();
-        let fingerprint = || collect(&[folder.path().into()]).fingerprint();
-        fs::write(folder.path().join("a"), "1").unwrap();
-        let mut seen = vec![fingerprint()];
-        assert_eq!(fingerprint(), seen[0]);
+        let dir = tempfile::tempdir().unwrap();
+        let fingerprint = || collect(&[dir.path().into()]).fingerprint();
+        fs::write(dir.path().join("a"), "1").unwrap();
+        let mut fingerprints = vec![fingerprint()];
+        assert_eq!(fingerprint(), fingerprints[0]);
 
         for change in changes {
-            // Change times advance with the kernel's tick.
+            // The ctime has the resolution of the kernel's timer tick.
             std::thread::sleep(std::time::Duration::from_millis(20));
-            change(folder.path()).unwrap();
-            assert!(!seen.contains(&fingerprint()));
-            seen.push(fingerprint());
+            change(dir.path()).unwrap();
+            assert!(!fingerprints.contains(&fingerprint()));
+            fingerprints.push(fingerprint());
         }
     }
 }

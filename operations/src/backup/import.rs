@@ -1,4 +1,4 @@
-//! Stores a snapshot file as a snapshot of the repository.
+//! Imports an existing snapshot file into the repository.
 
 use std::io;
 use std::sync::Arc;
@@ -19,51 +19,54 @@ use futures_util::stream;
 use tokio::sync::mpsc;
 
 use crate::backup::capture::Saved;
-use crate::backup::capture::ingest::{self, Ingested, Target};
+use crate::backup::capture::ingest::{self, IngestTarget, IngestedImage};
 use crate::{Clock, Error};
 
-/// What to import, and how.
+/// The parameters of [`import`].
 pub struct ImportRequest {
-    /// Name of the cluster in the repository.
+    /// The cluster name under which the snapshot is stored.
     pub cluster: ClusterName,
-    /// What the manifest names as the source: the file's path.
+    /// The source to record in the manifest, usually the file's path.
     pub label: String,
-    /// How the image is packed.
+    /// The compression and encryption options for the snapshot data.
     pub seal: SealOptions,
-    /// Signs the manifest.
+    /// The key that signs the manifest, or `None` to leave the manifest unsigned.
     pub signing_key: Option<SigningKey>,
-    /// Random part of the snapshot's id.
+    /// The random part of the snapshot ID.
     pub nonce: u32,
-    /// Version recorded in the manifest.
+    /// The etcdr version to record in the manifest.
     pub tool_version: String,
-    /// When the file was taken. It is never the time of the import.
+    /// The time at which the snapshot was originally taken, as opposed to the time of the import.
     pub taken_at: TakenAt,
 }
 
-/// When a file was taken.
+/// The time at which a snapshot file was taken, and the source of that information.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TakenAt {
-    /// Somebody said so.
+    /// The time was specified explicitly, for example with `--taken-at`.
     Said(DateTime<Utc>),
-    /// The file was last written then.
+    /// The time is the file's modification time.
     FileTime(DateTime<Utc>),
-    /// The file's name has this time, and the file is a later copy.
+    /// The time comes from the file name, because the file itself is a later copy.
     FileName(DateTime<Utc>),
-    /// Nobody knows.
+    /// The time is unknown.
     Unknown,
 }
 
-/// Before this no file of etcd's was written: a time of before it is what archives and images of
-/// containers write where they keep none.
-const FIRST: i64 = 1_356_998_400; // 2013-01-01
+/// The earliest plausible Unix time for an etcd snapshot. Earlier times are placeholders, which
+/// tarballs and container images use when they do not preserve modification times.
+const MIN_PLAUSIBLE_TIMESTAMP: i64 = 1_356_998_400; // 2013-01-01
 
 impl TakenAt {
-    /// Of a file that was last written then.
+    /// Derives the time from a file's modification time. Returns [`Self::Unknown`] if that time is
+    /// missing, implausibly old or too far in the future.
     #[must_use]
     pub fn of_file(modified: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
-        let limit = now.checked_add_signed(SKEW).unwrap_or(now);
-        let possible = |time: &DateTime<Utc>| time.timestamp() >= FIRST && *time <= limit;
-        modified.filter(possible).map_or(Self::Unknown, |time| Self::FileTime(time.min(now)))
+        let latest_plausible = now.checked_add_signed(SKEW).unwrap_or(now);
+        let is_plausible = |time: &DateTime<Utc>| {
+            time.timestamp() >= MIN_PLAUSIBLE_TIMESTAMP && *time <= latest_plausible
+        };
+        modified.filter(is_plausible).map_or(Self::Unknown, |time| Self::FileTime(time.min(now)))
     }
 
     const fn time(self) -> Option<DateTime<Utc>> {
@@ -74,16 +77,19 @@ impl TakenAt {
     }
 }
 
-/// Blocking chunks of an unpacked file: a snapshot file, or a copy of `member/snap/db`.
+/// A blocking iterator over the decompressed chunks of a snapshot file or a copy of
+/// `member/snap/db`.
 pub type Chunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
-/// Chunks between the reading thread and the upload; each is at most a few MiB.
-const QUEUE: usize = 4;
+/// The capacity of the channel between the reader thread and the upload. Each chunk is at most a
+/// few MiB.
+const MAX_QUEUED_CHUNKS: usize = 4;
 
-/// Stores a file as a snapshot, with the same checks that a capture makes.
+/// Stores a file as a snapshot, with the same checks as a snapshot of a live cluster.
 ///
 /// # Errors
-/// [`Error`]; no manifest was written.
+/// Returns an [`Error`] if the file is invalid or cannot be stored. No manifest is written in that
+/// case.
 pub async fn import(
     repository: &Repository,
     request: ImportRequest,
@@ -91,14 +97,17 @@ pub async fn import(
     clock: &Clock,
     progress: &Arc<dyn Progress>,
 ) -> Result<Saved, Error> {
-    // The id has the time at which the data was taken: what sorts and prunes by it is right then.
+    // The ID contains the time at which the snapshot was taken, so that sorting and retention work
+    // correctly.
     let taken_at = request.taken_at.time().map(|time| time.trunc_subsecs(0));
     let started_at = taken_at.unwrap_or_else(clock);
-    let (send, mut receive) = mpsc::channel(QUEUE);
-    let reader = tokio::task::spawn_blocking(move || read(chunks, &send));
-    let stream = stream::poll_fn(move |context| receive.poll_recv(context));
+
+    let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let reader = tokio::task::spawn_blocking(move || send_chunks(chunks, &sender));
+    let stream = stream::poll_fn(move |context| receiver.poll_recv(context));
+
     progress.begin("importing", None);
-    let target = Target {
+    let target = IngestTarget {
         repository,
         cluster: &request.cluster,
         seal: request.seal,
@@ -106,11 +115,13 @@ pub async fn import(
         nonce: request.nonce,
         pace: None,
     };
-    let Ingested { id, proven, scanned, .. } = ingest::run(target, stream, progress).await?;
+    let IngestedImage { id, verified, scanned, .. } =
+        ingest::store_stream(target, stream, progress).await?;
     let form = reader.await.ok().flatten();
+
     let facts = scanned.facts;
-    let origin = origin(repository, &request.cluster, &facts.membership, clock()).await;
-    let image = proven.describe(scanned.plain_sha256);
+    let origin = identify_cluster(repository, &request.cluster, &facts.membership, clock()).await;
+    let image = verified.describe(scanned.plain_sha256);
     let manifest = Manifest {
         cluster_id: origin.cluster_id,
         started_at,
@@ -119,15 +130,17 @@ pub async fn import(
         tool_version: request.tool_version,
         ..manifest(id, request.cluster, request.label, &facts, image)
     };
-    let mut notes = notes(&manifest, request.taken_at, &origin);
+    let mut notes = import_notes(&manifest, request.taken_at, &origin);
     notes.extend(facts.empty_note());
+
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
-    let warnings = warnings(form, &manifest.id);
+    let warnings = import_warnings(form, &manifest.id);
     Ok(Saved::new(manifest, succession).with_notices(warnings).with_notices(notes))
 }
 
-/// The manifest of a file, as far as its bytes tell.
+/// Builds a manifest for an imported file, containing only the information found in the file
+/// itself.
 pub(crate) fn manifest(
     id: SnapshotId,
     cluster: ClusterName,
@@ -173,68 +186,78 @@ pub(crate) fn manifest(
     }
 }
 
-/// Whose a file is.
-struct Origin {
-    /// The etcd cluster, where that can be found out.
+/// The etcd cluster that an imported file came from, and the one that its cluster name refers to.
+struct ClusterOrigin {
+    /// The ID of the file's etcd cluster, or `None` if it cannot be determined.
     cluster_id: Option<ClusterId>,
-    /// The cluster that is saved under this name.
-    current: Option<ClusterId>,
+    /// The ID of the etcd cluster that is currently backed up under the cluster name.
+    current_cluster_id: Option<ClusterId>,
 }
 
-/// An image lists its members and not the id of its cluster. Where snapshots of this name list one
-/// of these members, the file is of their cluster; otherwise the id is computed, as if these were
-/// the first members.
-async fn origin(
+/// Determines the etcd cluster that an imported file came from.
+///
+/// A snapshot file lists its members, but not its cluster ID. If a recent snapshot under this
+/// cluster name shares a member with the file, its cluster ID is used. Otherwise, the ID is
+/// computed as if the listed members had founded the cluster.
+async fn identify_cluster(
     repository: &Repository,
     cluster: &ClusterName,
     membership: &Membership,
     now: DateTime<Utc>,
-) -> Origin {
-    let computed = membership.cluster_id();
-    let known = async {
+) -> ClusterOrigin {
+    let computed_id = membership.cluster_id();
+    let lookup = async {
         let listing = repository.list(cluster).await?;
         let mut recent = Recent::of(repository, cluster, &listing, now);
         recent.more().await?;
-        let manifests = recent.snapshots().iter().filter_map(|one| one.loaded.as_ref());
-        let of_them = |manifest: &Manifest| {
+
+        let manifests = recent.snapshots().iter().filter_map(|snapshot| snapshot.loaded.as_ref());
+        let shares_member = |manifest: &Manifest| {
             manifest.members.iter().any(|member| membership.members.contains(&member.id))
         };
-        let found = manifests.map(|loaded| &loaded.manifest).find(|manifest| of_them(manifest));
-        let found = found.and_then(|manifest| manifest.cluster_id);
-        Ok::<_, etcdr_repository::Error>((found, recent.clusters().current))
+        let matching =
+            manifests.map(|loaded| &loaded.manifest).find(|manifest| shares_member(manifest));
+        let matching_id = matching.and_then(|manifest| manifest.cluster_id);
+        Ok::<_, etcdr_repository::Error>((matching_id, recent.clusters().current))
     };
-    // The import does not depend on it.
-    let (found, current) = known.await.unwrap_or_default();
-    Origin { cluster_id: found.or(computed), current }
+
+    // A failed lookup does not prevent the import.
+    let (matching_id, current_cluster_id) = lookup.await.unwrap_or_default();
+    ClusterOrigin { cluster_id: matching_id.or(computed_id), current_cluster_id }
 }
 
-fn notes(manifest: &Manifest, taken_at: TakenAt, origin: &Origin) -> Vec<Notice> {
-    let counts = |time: DateTime<Utc>, whose: &str| {
+/// Returns notes on the time assigned to an imported snapshot, and on whether `latest` can select
+/// it.
+fn import_notes(manifest: &Manifest, taken_at: TakenAt, origin: &ClusterOrigin) -> Vec<Notice> {
+    let time_note = |time: DateTime<Utc>, time_source: &str| {
         let time = time.format("%Y-%m-%d %H:%M:%S UTC");
         NoticeKind::ImportTakenAt.with(message![
-            format!("the snapshot is dated {time}{whose}. Retention rules use this time; run "),
+            format!(
+                "the snapshot is dated {time}{time_source}. Retention rules use this time; run "
+            ),
             Subcommand::SnapshotHold,
             " to exempt the snapshot from them"
         ])
     };
     let mut notes = vec![match taken_at {
-        TakenAt::Said(time) => counts(time, ""),
+        TakenAt::Said(time) => time_note(time, ""),
         TakenAt::FileTime(time) => {
-            counts(time, ", the file's modification time (override with --taken-at TIME)")
+            time_note(time, ", the file's modification time (override with --taken-at TIME)")
         }
         TakenAt::FileName(time) => {
-            counts(time, ", the time in the file name (override with --taken-at TIME)")
+            time_note(time, ", the time in the file name (override with --taken-at TIME)")
         }
         TakenAt::Unknown => NoticeKind::ImportTimeUnknown.with(
             "the snapshot's time is unknown, so the snapshot is never treated as the latest. To \
              set the time, import the file with --taken-at TIME",
         ),
     }];
-    match (origin.cluster_id, origin.current) {
-        (Some(own), Some(current)) if own != current => {
+
+    match (origin.cluster_id, origin.current_cluster_id) {
+        (Some(imported), Some(current)) if imported != current => {
             notes.push(NoticeKind::ImportOtherCluster.with(format!(
-                "the snapshot is from etcd cluster {own}, but {} currently refers to {current}, \
-                 so `latest` will not select this snapshot",
+                "the snapshot is from etcd cluster {imported}, but {} currently refers to \
+                 {current}, so `latest` will not select this snapshot",
                 manifest.cluster
             )));
         }
@@ -248,7 +271,8 @@ fn notes(manifest: &Manifest, taken_at: TakenAt, origin: &Origin) -> Vec<Notice>
     notes
 }
 
-fn warnings(form: Option<Form>, id: &SnapshotId) -> Vec<Notice> {
+/// Returns a warning if the imported file is a raw database, which has no checksum.
+fn import_warnings(form: Option<Form>, id: &SnapshotId) -> Vec<Notice> {
     match form {
         Some(Form::RawDatabase) => vec![NoticeKind::ImportRawDatabase.with(message![
             "the file is a raw database without a checksum, so earlier corruption would go \
@@ -259,18 +283,20 @@ fn warnings(form: Option<Form>, id: &SnapshotId) -> Vec<Notice> {
     }
 }
 
-/// Runs on a blocking thread. An error is sent as the last item of the channel, and `None` is
-/// returned.
-fn read(chunks: Chunks, send: &mpsc::Sender<Result<Bytes, EngineError>>) -> Option<Form> {
-    let mut out = |bytes| {
-        let gone = |_| io::Error::other("the upload was aborted");
-        send.blocking_send(Ok(bytes)).map_err(gone)
+/// Converts `chunks` to the snapshot file format, sends them to the upload, and returns the file's
+/// original format.
+///
+/// This function blocks. On failure, it sends the error as the last item and returns `None`.
+fn send_chunks(chunks: Chunks, sender: &mpsc::Sender<Result<Bytes, EngineError>>) -> Option<Form> {
+    let mut send_chunk = |bytes| {
+        let aborted_error = |_| io::Error::other("the upload was aborted");
+        sender.blocking_send(Ok(bytes)).map_err(aborted_error)
     };
-    match as_snapshot_file(chunks, &mut out) {
+    match as_snapshot_file(chunks, &mut send_chunk) {
         Ok(form) => Some(form),
         Err(error) => {
-            // A receiver that is gone has an error of its own to report.
-            let _ = send.blocking_send(Err(error));
+            // If the receiver has been dropped, the upload reports its own error.
+            let _ = sender.blocking_send(Err(error));
             None
         }
     }

@@ -1,8 +1,8 @@
-//! Decides from HashKV whether the members hold the same data, and from which ones to save.
+//! Determines from HashKV values whether the members have the same data, and which ones to save.
 //!
-//! HashKV depends on the revision that was asked for and on the compact revision, so answers are
-//! compared only where both are equal (etcd keeps a cached hash for a compacted revision, which
-//! carries the compact revision it was made with). This module decides; `compare` asks.
+//! A HashKV value depends on both the requested revision and the compact revision, so two hashes
+//! are compared only if both revisions match. A cached hash carries the compact revision that it
+//! was computed with. This module does no I/O; [`super::compare`] requests the hashes.
 
 use std::collections::BTreeMap;
 
@@ -11,167 +11,185 @@ use etcdr_schemas::{MemberId, Revision};
 
 use super::question::NoAnswer;
 
-/// What one member said.
+/// The result of requesting one member's hash.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     pub(crate) member: MemberId,
-    /// Hash and compact revision, or why there is none.
-    pub(crate) result: Result<MemberHash, NoHash>,
+    /// The member's hash, or the reason why there is none.
+    pub(crate) result: Result<MemberHash, MissingHash>,
 }
 
-/// Why a member is not compared.
+/// The reason why a member has no hash to compare.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum NoHash {
-    /// It should have answered: somebody should look.
+pub(crate) enum MissingHash {
+    /// The request failed unexpectedly, which needs attention.
     Failed(NoAnswer),
-    /// It cannot answer, or need not, or its silence is known already.
-    Excused(String),
+    /// The member cannot or need not provide a hash, or is already known to be unreachable.
+    Skipped(String),
 }
 
+/// A member's HashKV value, with the compact revision that the value depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MemberHash {
     pub(crate) compact_revision: i64,
     pub(crate) hash: u32,
 }
 
-/// What follows from the answers.
+/// The outcome of comparing the members' hashes.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Verdict {
-    /// The hashes; absent when nobody answered.
+pub(crate) struct HashVerdict {
+    /// The hashes to record in the manifest, or `None` if no member returned a hash.
     pub(crate) hash_kv: Option<HashKv>,
-    /// Reasons not to trust the snapshot.
-    pub(crate) suspect: Vec<String>,
-    /// Members that should have answered and did not.
-    pub(crate) unasked: Vec<NoAnswer>,
-    /// The sides: members that gave the same comparable answer, the largest first.
-    sides: Vec<HashGroup>,
+    /// The reasons to mark the snapshot as suspect.
+    pub(crate) suspect_reasons: Vec<String>,
+    /// The queries that failed unexpectedly.
+    pub(crate) failed_queries: Vec<NoAnswer>,
+    /// The members with comparable hashes, grouped by hash. The largest group comes first.
+    groups: Vec<HashGroup>,
 }
 
-/// Members that gave the same answer.
+/// A group of members that returned the same hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct HashGroup {
     hash: MemberHash,
     members: Vec<MemberId>,
 }
 
-impl Verdict {
-    /// That of a question that came before and was not answered.
-    pub(crate) fn unanswered(failed: NoAnswer) -> Self {
-        Self { unasked: vec![failed], ..Self::default() }
+impl HashVerdict {
+    /// Creates the verdict for a comparison that did not run because a preceding query failed.
+    pub(crate) fn from_failed_query(failure: NoAnswer) -> Self {
+        Self { failed_queries: vec![failure], ..Self::default() }
     }
 
-    /// Whether more than half of the comparable answers are the same.
+    /// Returns `true` if more than half of the comparable hashes are equal.
     pub(crate) fn has_majority(&self) -> bool {
-        let all: usize = self.sides.iter().map(|side| side.members.len()).sum();
-        self.sides.first().is_some_and(|side| side.members.len() * 2 > all)
+        let total_members: usize = self.groups.iter().map(|group| group.members.len()).sum();
+        self.groups.first().is_some_and(|group| group.members.len() * 2 > total_members)
     }
 
-    /// From which members to save: the majority, or each side where there is none, that of `own`
-    /// first. Nothing was compared: no choice.
-    pub(crate) fn sources(&self, own: MemberId) -> Vec<Vec<MemberId>> {
-        let all = self.sides.iter().map(|side| side.members.clone());
+    /// Returns the groups of members that each need a snapshot.
+    ///
+    /// If there is a majority, this is only the majority. Otherwise it is every group, starting
+    /// with the one that contains `source`. The list is empty if no hashes were compared.
+    pub(crate) fn sources(&self, source: MemberId) -> Vec<Vec<MemberId>> {
+        let groups = self.groups.iter().map(|group| group.members.clone());
         if self.has_majority() {
-            return all.take(1).collect();
+            return groups.take(1).collect();
         }
-        let (mine, others): (Vec<_>, Vec<_>) = all.partition(|members| members.contains(&own));
-        mine.into_iter().chain(others).collect()
+
+        let (with_source, others): (Vec<_>, Vec<_>) =
+            groups.partition(|members| members.contains(&source));
+        with_source.into_iter().chain(others).collect()
     }
 
-    /// The verdict for a snapshot of `source`, from these answers.
+    /// Returns this verdict as it applies to a snapshot taken from `source`.
     pub(crate) fn seen_from(&self, source: MemberId) -> Self {
-        let mut other = self.clone();
-        let Some(hash_kv) = &mut other.hash_kv else { return other };
-        // Without a majority, the side that is saved is the one that "agrees".
-        if let Some(side) = self.sides.iter().find(|side| side.members.contains(&source)) {
-            let others = self.sides.iter().filter(|other| *other != side);
-            hash_kv.hash = side.hash.hash;
-            hash_kv.agreed = side.members.clone();
+        let mut verdict = self.clone();
+        let Some(hash_kv) = &mut verdict.hash_kv else { return verdict };
+
+        // The source's group is recorded as `agreed`, even if it is not a majority.
+        if let Some(group) = self.groups.iter().find(|group| group.members.contains(&source)) {
+            let others = self.groups.iter().filter(|other| *other != group);
+            hash_kv.hash = group.hash.hash;
+            hash_kv.agreed = group.members.clone();
             hash_kv.dissented = others.flat_map(HashGroup::dissents).collect();
         }
-        other.suspect = self.suspicion(hash_kv.revision, source);
-        other
+
+        verdict.suspect_reasons = self.describe_mismatches(hash_kv.revision, source);
+        verdict
     }
 
-    /// Reasons to doubt a snapshot of `source`: a member holds other data than the
-    /// majority that is saved, the source is on the smaller side, or no side is larger.
-    fn suspicion(&self, revision: Revision, source: MemberId) -> Vec<String> {
-        let majority = self.has_majority();
-        let Some((first, others)) = self.sides.split_first().filter(|(_, rest)| !rest.is_empty())
+    /// Returns the reasons to mark a snapshot of `source` as suspect: a member differs from the
+    /// saved majority, the source is in the minority, or there is no majority.
+    fn describe_mismatches(&self, revision: Revision, source: MemberId) -> Vec<String> {
+        let has_majority = self.has_majority();
+        let Some((largest, others)) =
+            self.groups.split_first().filter(|(_, rest)| !rest.is_empty())
         else {
             return Vec::new();
         };
-        if majority && first.members.contains(&source) {
+
+        if has_majority && largest.members.contains(&source) {
             let dissents = others.iter().flat_map(HashGroup::dissents);
-            return dissents.map(|dissent| dissent_sentence(revision, &dissent)).collect();
+            return dissents.map(|dissent| describe_dissent(revision, &dissent)).collect();
         }
-        let why = if majority {
+
+        let opponents = if has_majority {
             "the majority of members"
         } else {
             "other members, and there is no majority"
         };
-        let sides = self.sides.iter().map(|side| {
-            let names = side.members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            format!("{names}: {}", side.hash.hash)
-        });
-        let sides = sides.collect::<Vec<_>>().join("; ");
+        let describe_group = |group: &HashGroup| {
+            let member_ids: Vec<_> = group.members.iter().map(ToString::to_string).collect();
+            let member_ids = member_ids.join(", ");
+            format!("{member_ids}: {}", group.hash.hash)
+        };
+        let groups = self.groups.iter().map(describe_group).collect::<Vec<_>>().join("; ");
         vec![format!(
             "HashKV mismatch at revision {revision}: member {source}, the source of this snapshot, \
-             disagrees with {why} ({sides})"
+             disagrees with {opponents} ({groups})"
         )]
     }
 }
 
 impl HashGroup {
+    /// Returns a mismatch entry for each member of this group.
     fn dissents(&self) -> impl Iterator<Item = Dissent> {
         let hash = self.hash.hash;
         self.members.iter().map(move |member| Dissent { member_id: *member, hash })
     }
 }
 
-/// Weighs the answers at `revision`; `source` is the member whose data is being saved.
-pub(crate) fn weigh(revision: Revision, source: MemberId, answers: &[Answer]) -> Verdict {
-    let mut votes: BTreeMap<MemberHash, Vec<MemberId>> = BTreeMap::new();
-    let (mut unknown, mut unasked) = (Vec::new(), Vec::new());
-    for answer in answers {
-        match &answer.result {
-            Ok(hash) => votes.entry(*hash).or_default().push(answer.member),
-            Err(NoHash::Failed(failed)) => {
-                unasked.push(failed.clone());
-                let reason = failed.reason.clone();
-                unknown.push(Unasked { member_id: answer.member, reason });
+/// Compares the members' hashes at `revision`, for a snapshot taken from `source`.
+pub(crate) fn weigh(revision: Revision, source: MemberId, responses: &[Answer]) -> HashVerdict {
+    let mut members_by_hash: BTreeMap<MemberHash, Vec<MemberId>> = BTreeMap::new();
+    let mut unknown = Vec::new();
+    let mut failed_queries = Vec::new();
+    for response in responses {
+        match &response.result {
+            Ok(hash) => members_by_hash.entry(*hash).or_default().push(response.member),
+            Err(MissingHash::Failed(failure)) => {
+                failed_queries.push(failure.clone());
+                let reason = failure.reason.clone();
+                unknown.push(Unasked { member_id: response.member, reason });
             }
-            Err(NoHash::Excused(reason)) => {
-                unknown.push(Unasked { member_id: answer.member, reason: reason.clone() });
+            Err(MissingHash::Skipped(reason)) => {
+                unknown.push(Unasked { member_id: response.member, reason: reason.clone() });
             }
         }
     }
-    let Some(winner) = winner(&votes, source) else {
-        return Verdict { unasked, ..Verdict::default() };
+
+    let Some(top_hash) = most_common_hash(&members_by_hash, source) else {
+        return HashVerdict { failed_queries, ..HashVerdict::default() };
     };
-    let mut sides =
-        vec![HashGroup { hash: winner, members: votes.remove(&winner).unwrap_or_default() }];
-    for (hash, members) in votes {
-        if hash.compact_revision == winner.compact_revision {
-            sides.push(HashGroup { hash, members });
+
+    let top_members = members_by_hash.remove(&top_hash).unwrap_or_default();
+    let mut groups = vec![HashGroup { hash: top_hash, members: top_members }];
+    for (hash, members) in members_by_hash {
+        if hash.compact_revision == top_hash.compact_revision {
+            groups.push(HashGroup { hash, members });
         } else {
             let reason = format!(
                 "the member was compacted at a different revision ({}), so its hash is not \
                  comparable",
                 hash.compact_revision
             );
-            let unasked = |member_id| Unasked { member_id, reason: reason.clone() };
-            unknown.extend(members.into_iter().map(unasked));
+            let to_entry = |member_id| Unasked { member_id, reason: reason.clone() };
+            unknown.extend(members.into_iter().map(to_entry));
         }
     }
-    let agreed = sides.first().map(|side| side.members.clone()).unwrap_or_default();
-    let dissented: Vec<_> = sides.iter().skip(1).flat_map(HashGroup::dissents).collect();
-    let MemberHash { compact_revision, hash } = winner;
+
+    let agreed = groups.first().map(|group| group.members.clone()).unwrap_or_default();
+    let dissented: Vec<_> = groups.iter().skip(1).flat_map(HashGroup::dissents).collect();
+    let MemberHash { compact_revision, hash } = top_hash;
     let hash_kv = HashKv { revision, compact_revision, hash, agreed, dissented, unknown };
-    let verdict = Verdict { hash_kv: Some(hash_kv), suspect: Vec::new(), unasked, sides };
+    let verdict =
+        HashVerdict { hash_kv: Some(hash_kv), suspect_reasons: Vec::new(), failed_queries, groups };
     verdict.seen_from(source)
 }
 
-fn dissent_sentence(revision: Revision, dissent: &Dissent) -> String {
+/// Describes a member whose hash differs from that of the saved majority.
+fn describe_dissent(revision: Revision, dissent: &Dissent) -> String {
     format!(
         "HashKV mismatch at revision {revision}: member {} reports {} and disagrees with the \
          majority. This snapshot contains the majority's data",
@@ -179,9 +197,12 @@ fn dissent_sentence(revision: Revision, dissent: &Dissent) -> String {
     )
 }
 
-/// The value with most votes; between equals, the source's own.
-fn winner(votes: &BTreeMap<MemberHash, Vec<MemberId>>, source: MemberId) -> Option<MemberHash> {
-    votes
+/// Returns the hash that most members reported. In a tie, the source's hash wins.
+fn most_common_hash(
+    members_by_hash: &BTreeMap<MemberHash, Vec<MemberId>>,
+    source: MemberId,
+) -> Option<MemberHash> {
+    members_by_hash
         .iter()
         .max_by_key(|(_, members)| (members.len(), members.contains(&source)))
         .map(|(hash, _)| *hash)
@@ -192,74 +213,84 @@ mod tests {
     use super::super::question::Question;
     use super::*;
 
-    fn answer(member: u64, compact_revision: i64, hash: u32) -> Answer {
+    fn response(member: u64, compact_revision: i64, hash: u32) -> Answer {
         Answer { member: MemberId(member), result: Ok(MemberHash { compact_revision, hash }) }
     }
 
     #[test]
-    fn three_equal_members_agree() {
+    fn members_with_equal_hashes_agree() {
         let verdict = weigh(
             Revision(9),
             MemberId(2),
-            &[answer(1, 4, 77), answer(2, 4, 77), answer(3, 4, 77)],
+            &[response(1, 4, 77), response(2, 4, 77), response(3, 4, 77)],
         );
         let hash_kv = verdict.hash_kv.unwrap();
         assert_eq!((hash_kv.hash, hash_kv.agreed.len()), (77, 3));
-        assert!(verdict.suspect.is_empty() && verdict.unasked.is_empty());
+        assert!(verdict.suspect_reasons.is_empty() && verdict.failed_queries.is_empty());
     }
 
     #[test]
-    fn a_dissenter_is_named_even_when_it_is_the_source() {
-        let answers = [answer(1, 4, 77), answer(2, 4, 78), answer(3, 4, 77)];
-        let verdict = weigh(Revision(9), MemberId(2), &answers);
+    fn source_in_the_minority_is_suspect() {
+        let responses = [response(1, 4, 77), response(2, 4, 78), response(3, 4, 77)];
+        let verdict = weigh(Revision(9), MemberId(2), &responses);
         let hash_kv = verdict.hash_kv.unwrap();
         assert_eq!(hash_kv.hash, 78, "what is saved is what agrees with the source");
         assert_eq!(hash_kv.dissented.len(), 2);
         assert!(
-            verdict.suspect[0].contains("disagrees with the majority"),
+            verdict.suspect_reasons[0].contains("disagrees with the majority"),
             "{:?}",
-            verdict.suspect
+            verdict.suspect_reasons
         );
     }
 
     #[test]
-    fn the_majority_is_the_source_and_the_dissenter_is_named() {
-        let answers = [answer(1, 4, 77), answer(2, 4, 78), answer(3, 4, 77)];
-        let verdict = weigh(Revision(9), MemberId(2), &answers);
+    fn majority_is_saved_and_the_mismatching_member_is_reported() {
+        let responses = [response(1, 4, 77), response(2, 4, 78), response(3, 4, 77)];
+        let verdict = weigh(Revision(9), MemberId(2), &responses);
         assert_eq!(verdict.sources(MemberId(2)), [[MemberId(1), MemberId(3)]]);
-        let good = verdict.seen_from(MemberId(3));
-        let hash_kv = good.hash_kv.as_ref().unwrap();
+
+        let majority_verdict = verdict.seen_from(MemberId(3));
+        let hash_kv = majority_verdict.hash_kv.as_ref().unwrap();
         assert_eq!((hash_kv.hash, hash_kv.agreed.len()), (77, 2));
         assert_eq!(hash_kv.dissented, [Dissent { member_id: MemberId(2), hash: 78 }]);
-        assert!(good.suspect[0].contains("member 2 reports 78 and disagrees"), "{good:?}");
+        assert!(
+            majority_verdict.suspect_reasons[0].contains("member 2 reports 78 and disagrees"),
+            "{majority_verdict:?}"
+        );
     }
 
     #[test]
-    fn without_a_majority_both_sides_are_saved_and_suspect() {
-        let verdict = weigh(Revision(9), MemberId(2), &[answer(1, -1, 1), answer(2, -1, 2)]);
+    fn without_a_majority_every_group_is_saved_as_suspect() {
+        let verdict = weigh(Revision(9), MemberId(2), &[response(1, -1, 1), response(2, -1, 2)]);
         assert!(!verdict.has_majority());
         assert_eq!(verdict.sources(MemberId(2)), [[MemberId(2)], [MemberId(1)]]);
+
         for (member, hash) in [(1, 1), (2, 2)] {
-            let side = verdict.seen_from(MemberId(member));
-            assert_eq!(side.hash_kv.unwrap().hash, hash);
-            assert!(side.suspect[0].contains("no majority"), "{:?}", side.suspect);
+            let group_verdict = verdict.seen_from(MemberId(member));
+            assert_eq!(group_verdict.hash_kv.unwrap().hash, hash);
+            assert!(
+                group_verdict.suspect_reasons[0].contains("no majority"),
+                "{:?}",
+                group_verdict.suspect_reasons
+            );
         }
     }
 
     #[test]
-    fn another_compact_revision_is_not_dissent() {
-        let verdict = weigh(Revision(9), MemberId(1), &[answer(1, 4, 1), answer(2, 3, 2)]);
+    fn different_compact_revision_is_not_a_mismatch() {
+        let verdict = weigh(Revision(9), MemberId(1), &[response(1, 4, 1), response(2, 3, 2)]);
         let hash_kv = verdict.hash_kv.unwrap();
-        assert!(hash_kv.dissented.is_empty() && verdict.suspect.is_empty());
+        assert!(hash_kv.dissented.is_empty() && verdict.suspect_reasons.is_empty());
         assert_eq!(hash_kv.unknown.len(), 1);
     }
 
     #[test]
-    fn silence_is_not_agreement() {
-        let failed = NoAnswer::new(Question::HashKv(MemberId(1)), "connection refused");
-        let silent = Answer { member: MemberId(1), result: Err(NoHash::Failed(failed.clone())) };
-        let verdict = weigh(Revision(9), MemberId(1), &[silent]);
+    fn failed_query_is_not_counted_as_agreement() {
+        let failure = NoAnswer::new(Question::HashKv(MemberId(1)), "connection refused");
+        let response =
+            Answer { member: MemberId(1), result: Err(MissingHash::Failed(failure.clone())) };
+        let verdict = weigh(Revision(9), MemberId(1), &[response]);
         assert!(verdict.hash_kv.is_none());
-        assert_eq!(verdict.unasked, [failed]);
+        assert_eq!(verdict.failed_queries, [failure]);
     }
 }

@@ -1,12 +1,16 @@
-//! Asks the members for their hashes, one after another and the leader last: a member lets no write
-//! through while it computes one, and two at once could stop the cluster.
+//! Requests HashKV values from the members.
 //!
-//! The full HashKV is at a current revision, and every member computes it. From 3.5.5 on a member
-//! also keeps the hash of each of its last ten compactions, computed with the compaction before.
-//! At the newest compaction it may not have one (it was restarted, or the compaction goes on), and
-//! computes it then. At the one before, it answers from memory or refuses, and never computes. So
-//! one member is asked at the newest compaction, its answer names the one before, and all others
-//! are asked there.
+//! The members are queried one at a time, and the leader last. A member blocks writes while it
+//! computes a hash, so two concurrent requests could stall the cluster.
+//!
+//! A *full* hash is requested at a current revision, and every member has to compute it.
+//!
+//! Since etcd 3.5.5, a member also *caches* the hashes of its last ten compactions, each computed
+//! relative to the preceding compaction. The hash of the latest compaction may be missing, after a
+//! restart or while the compaction is still running, and the member then computes it. For any
+//! earlier compaction, the member responds from its cache or returns an error, and never computes.
+//! One member is therefore queried at the latest compaction. Its response names the preceding
+//! compaction, at which all members are then queried.
 
 use std::time::Duration;
 
@@ -15,206 +19,234 @@ use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{EtcdVersion, MemberId, Revision};
 use tokio::time::{Instant, sleep};
 
-use super::agreement::{Answer, MemberHash, NoHash};
+use super::agreement::{Answer, MemberHash, MissingHash};
 use super::health::Health;
-use super::question::{NoAnswer, PATIENCE, Question, ask, ask_for};
+use super::question::{NoAnswer, PATIENCE, Question, ask, run_query_with_timeout};
 use super::source::Source;
 
-/// A member that can be asked for a hash.
-pub(crate) struct Voice<'a> {
+/// A reachable member whose hash may be requested.
+pub(crate) struct HashCandidate<'a> {
     pub(crate) member: MemberId,
     client: &'a Client,
-    leader: bool,
-    learner: bool,
+    is_leader: bool,
+    is_learner: bool,
     version: String,
 }
 
-/// The first etcd that keeps right hashes of compactions. From 3.5.5 to 3.5.9, that of a compaction
-/// which a restart had interrupted was wrong (etcd's issue 15919).
-const KEEPS_HASHES: EtcdVersion = EtcdVersion { major: 3, minor: 5, patch: 10 };
+/// The first etcd version whose cached compaction hashes are reliable. In 3.5.5 to 3.5.9, the hash
+/// was wrong if a restart had interrupted the compaction (etcd issue 15919).
+const MIN_HASH_CACHE_VERSION: EtcdVersion = EtcdVersion { major: 3, minor: 5, patch: 10 };
 
-/// How often, and how far apart, a follower is asked that is an instant behind.
-const FUTURE: (u32, Duration) = (20, Duration::from_millis(50));
+/// The maximum number of retries while a follower has not yet reached the requested revision.
+const MAX_CATCH_UP_RETRIES: u32 = 20;
+/// The delay between retries while a follower catches up to the requested revision.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The members that answer, in the order in which they are asked: the source first, but a leader
+/// Returns the reachable members in query order: the source first, except that the leader is always
 /// last.
-pub(crate) fn voices<'a>(source: &'a Source, health: &'a Health) -> Vec<Voice<'a>> {
-    let own = source.status().map(|status| (&source.client, status));
-    let others = health.others.iter().map(|one| (&one.client, &one.status));
-    let mut all: Vec<Voice<'_>> = own
+pub(crate) fn hash_candidates<'a>(
+    source: &'a Source,
+    health: &'a Health,
+) -> Vec<HashCandidate<'a>> {
+    let source_member = source.status().map(|status| (&source.client, status));
+    let others = health.others.iter().map(|member| (&member.client, &member.status));
+
+    let mut candidates: Vec<HashCandidate<'_>> = source_member
         .into_iter()
         .chain(others)
-        .map(|(client, status)| Voice {
+        .map(|(client, status)| HashCandidate {
             member: status.member_id,
             client,
-            leader: status.is_leader(),
-            learner: status.learner,
+            is_leader: status.is_leader(),
+            is_learner: status.learner,
             version: status.version.clone(),
         })
         .collect();
-    all.sort_by_key(|voice| voice.leader);
-    all
+    candidates.sort_by_key(|candidate| candidate.is_leader);
+    candidates
 }
 
-/// The answers at a current revision, and the longest time that a member took.
-pub(crate) async fn full(
-    voices: &[Voice<'_>],
-    at: Revision,
-    patience: Duration,
+/// Requests each member's full hash at `revision`. Returns the responses, and the duration of the
+/// slowest successful request.
+pub(crate) async fn query_full_hashes(
+    candidates: &[HashCandidate<'_>],
+    revision: Revision,
+    timeout: Duration,
 ) -> (Vec<Answer>, Duration) {
-    let (mut answers, mut slowest) = (Vec::new(), Duration::ZERO);
-    for voice in voices {
-        let began = Instant::now();
-        let result = match voice.excuse() {
-            Some(excuse) => Err(NoHash::Excused(excuse)),
+    let mut responses = Vec::new();
+    let mut slowest = Duration::ZERO;
+
+    for candidate in candidates {
+        let start = Instant::now();
+        let result = match candidate.skip_reason() {
+            Some(reason) => Err(MissingHash::Skipped(reason)),
             None => {
-                let question = Question::HashKv(voice.member);
-                let asked = ask_for(question, patience, hash_at(voice.client, at)).await;
-                asked.map(hash_of).map_err(NoHash::Failed)
+                let query = Question::HashKv(candidate.member);
+                let request = hash_at(candidate.client, revision);
+                let reply = run_query_with_timeout(query, timeout, request).await;
+                reply.map(to_member_hash).map_err(MissingHash::Failed)
             }
         };
+
         if result.is_ok() {
-            slowest = slowest.max(began.elapsed());
+            slowest = slowest.max(start.elapsed());
         }
-        answers.push(Answer { member: voice.member, result });
+        responses.push(Answer { member: candidate.member, result });
     }
-    (answers, slowest)
+    (responses, slowest)
 }
 
-/// What the hashes of compactions say.
+/// The members' hashes for one compaction.
 #[derive(Debug, Default)]
-pub(crate) struct Cached {
-    /// The revision of the compaction that is compared.
-    pub(crate) at: Revision,
-    pub(crate) answers: Vec<Answer>,
-    /// Members that had to compute.
+pub(crate) struct CachedHashes {
+    /// The revision of the compaction whose hashes were requested.
+    pub(crate) revision: Revision,
+    pub(crate) responses: Vec<Answer>,
+    /// The members that had no cached hash for the latest compaction, and had to compute one.
     pub(crate) computed: Option<ComputedHashes>,
 }
 
-/// The answers at a compaction, without making a member compute where that can be known. `compact`
-/// is the newest compaction; `before` names those that computed its hash for an earlier snapshot.
-pub(crate) async fn cached(
-    voices: &[Voice<'_>],
-    compact: Revision,
-    before: Option<&ComputedHashes>,
-) -> Cached {
-    let knows = |member| {
-        before.is_some_and(|seen| seen.revision == compact && seen.members.contains(&member))
+/// Requests the members' cached compaction hashes, avoiding requests that are known to make a
+/// member compute a hash.
+///
+/// `compact_revision` is the latest compaction. `previously_computed` lists the members that had to
+/// compute a hash for an earlier snapshot.
+pub(crate) async fn query_cached_hashes(
+    candidates: &[HashCandidate<'_>],
+    compact_revision: Revision,
+    previously_computed: Option<&ComputedHashes>,
+) -> CachedHashes {
+    let is_known_uncached = |member| {
+        previously_computed.is_some_and(|computed| {
+            computed.revision == compact_revision && computed.members.contains(&member)
+        })
     };
-    let (mut at_newest, mut computed) = (Vec::new(), Vec::new());
-    let mut previous = None;
-    let mut waiting = voices.iter();
-    for voice in waiting.by_ref() {
-        let excuse = voice.excuse_from_cached().or_else(|| {
-            knows(voice.member).then(|| {
-                computed.push(voice.member);
-                format!("the member has no cached hash for the compaction at revision {compact}")
-            })
-        });
-        let result = match excuse {
-            Some(excuse) => Err(NoHash::Excused(excuse)),
-            None => voice.kept(compact).await,
+
+    // Query the latest compaction until a response names the preceding one.
+    let mut latest_responses = Vec::new();
+    let mut uncached_members = Vec::new();
+    let mut preceding_compaction = None;
+    for candidate in candidates {
+        let mut skip_reason = candidate.cached_skip_reason();
+        if skip_reason.is_none() && is_known_uncached(candidate.member) {
+            uncached_members.push(candidate.member);
+            skip_reason = Some(format!(
+                "the member has no cached hash for the compaction at revision {compact_revision}"
+            ));
+        }
+        let result = match skip_reason {
+            Some(reason) => Err(MissingHash::Skipped(reason)),
+            None => candidate.query_compaction_hash(compact_revision).await,
         };
+
         match &result {
-            Ok(hash) if hash.compact_revision == compact.0 => computed.push(voice.member),
+            Ok(hash) if hash.compact_revision == compact_revision.0 => {
+                uncached_members.push(candidate.member);
+            }
             Ok(hash) if hash.compact_revision > 0 => {
-                previous = Some(Revision(hash.compact_revision));
+                preceding_compaction = Some(Revision(hash.compact_revision));
             }
             _ => {}
         }
-        at_newest.push(Answer { member: voice.member, result });
-        if previous.is_some() {
+        latest_responses.push(Answer { member: candidate.member, result });
+        if preceding_compaction.is_some() {
             break;
         }
     }
-    let computed =
-        (!computed.is_empty()).then_some(ComputedHashes { revision: compact, members: computed });
-    let Some(at) = previous else { return Cached { at: compact, answers: at_newest, computed } };
-    let mut answers = Vec::new();
-    for voice in voices {
-        let result = match voice.excuse_from_cached() {
-            Some(excuse) => Err(NoHash::Excused(excuse)),
-            None => voice.kept(at).await,
+
+    let computed = (!uncached_members.is_empty())
+        .then_some(ComputedHashes { revision: compact_revision, members: uncached_members });
+    let Some(revision) = preceding_compaction else {
+        return CachedHashes { revision: compact_revision, responses: latest_responses, computed };
+    };
+
+    // Query all members at the preceding compaction.
+    let mut responses = Vec::new();
+    for candidate in candidates {
+        let result = match candidate.cached_skip_reason() {
+            Some(reason) => Err(MissingHash::Skipped(reason)),
+            None => candidate.query_compaction_hash(revision).await,
         };
-        answers.push(Answer { member: voice.member, result });
+        responses.push(Answer { member: candidate.member, result });
     }
-    Cached { at, answers, computed }
+    CachedHashes { revision, responses, computed }
 }
 
-impl Voice<'_> {
-    /// etcd lets learners answer nothing but their status, reads of their own, and snapshots.
-    fn excuse(&self) -> Option<String> {
-        self.learner.then(|| "learners do not serve HashKV".to_owned())
+impl HashCandidate<'_> {
+    /// Returns the reason why this member cannot serve HashKV, if any. Learners serve only status
+    /// requests, serializable reads and snapshots.
+    fn skip_reason(&self) -> Option<String> {
+        self.is_learner.then(|| "learners do not serve HashKV".to_owned())
     }
 
-    /// Whether it can be compared by the full HashKV.
-    pub(crate) fn counts(&self) -> bool {
-        self.excuse().is_none()
+    /// Returns `true` if this member can take part in a full comparison.
+    pub(crate) fn serves_hash_kv(&self) -> bool {
+        self.skip_reason().is_none()
     }
 
-    /// Why it cannot be asked for a hash that it keeps.
-    pub(crate) fn excuse_from_cached(&self) -> Option<String> {
-        let old = || format!("etcd {} does not cache compaction hashes", self.version);
-        self.excuse().or_else(|| (!keeps_hashes(&self.version)).then(old))
+    /// Returns the reason why this member cannot provide a cached hash, if any.
+    pub(crate) fn cached_skip_reason(&self) -> Option<String> {
+        let too_old = || format!("etcd {} does not cache compaction hashes", self.version);
+        self.skip_reason().or_else(|| (!keeps_hashes(&self.version)).then(too_old))
     }
 
-    /// The hash of a compaction, which the member keeps, or computes where it is the newest one.
-    async fn kept(&self, at: Revision) -> Result<MemberHash, NoHash> {
-        let question = Question::HashKv(self.member);
-        let asked = async {
-            match self.client.hash_kv(Some(at)).await {
+    /// Requests the hash of the compaction at `revision`. The member responds from its cache, but
+    /// may compute the hash if this is the latest compaction.
+    async fn query_compaction_hash(&self, revision: Revision) -> Result<MemberHash, MissingHash> {
+        let query = Question::HashKv(self.member);
+        let request = async {
+            match self.client.hash_kv(Some(revision)).await {
                 Ok(reply) => Ok(Some(reply)),
                 Err(NodeError::Revision { .. }) => Ok(None),
                 Err(error) => Err(error),
             }
         };
-        match ask(question, asked).await {
-            Ok(Some(reply)) => Ok(hash_of(reply)),
-            Ok(None) => {
-                let excuse =
-                    format!("the member has no cached hash for the compaction at revision {at}");
-                Err(NoHash::Excused(excuse))
-            }
-            Err(failed) => Err(NoHash::Failed(failed)),
+
+        match ask(query, request).await {
+            Ok(Some(reply)) => Ok(to_member_hash(reply)),
+            Ok(None) => Err(MissingHash::Skipped(format!(
+                "the member has no cached hash for the compaction at revision {revision}"
+            ))),
+            Err(failure) => Err(MissingHash::Failed(failure)),
         }
     }
 }
 
-/// Whether an etcd keeps the hashes of its compactions.
+/// Returns `true` if this etcd version caches reliable hashes of its compactions.
 pub(crate) fn keeps_hashes(version: &str) -> bool {
-    version.parse().is_ok_and(|version: EtcdVersion| version >= KEEPS_HASHES)
+    version.parse().is_ok_and(|version: EtcdVersion| version >= MIN_HASH_CACHE_VERSION)
 }
 
-fn hash_of(reply: HashKvReply) -> MemberHash {
+fn to_member_hash(reply: HashKvReply) -> MemberHash {
     MemberHash { compact_revision: reply.compact_revision, hash: reply.hash }
 }
 
-/// The hash of a member at a current revision. A follower may be an instant behind that.
+/// Requests a member's HashKV at a recent revision, retrying briefly if the member has not applied
+/// that revision yet.
 ///
 /// # Errors
-/// Those of [`Client::hash_kv`].
-pub async fn hash_at(client: &Client, at: Revision) -> Result<HashKvReply, NodeError> {
-    let (most, pause) = FUTURE;
-    let mut tries = 0;
+/// Returns the errors of [`Client::hash_kv`].
+pub async fn hash_at(client: &Client, revision: Revision) -> Result<HashKvReply, NodeError> {
+    let mut retries = 0;
     loop {
-        match client.hash_kv(Some(at)).await {
+        match client.hash_kv(Some(revision)).await {
             Err(NodeError::Revision { message, .. })
-                if message.contains("future") && tries < most =>
+                if message.contains("future") && retries < MAX_CATCH_UP_RETRIES =>
             {
-                tries += 1;
-                sleep(pause).await;
+                retries += 1;
+                sleep(CATCH_UP_INTERVAL).await;
             }
-            other => return other,
+            result => return result,
         }
     }
 }
 
-/// Up to where the source has dropped history; `None` when it never has.
-pub(crate) async fn newest_compaction(source: &Source) -> Result<Option<Revision>, NoAnswer> {
+/// Returns the source member's compact revision, or `None` if it has never been compacted.
+pub(crate) async fn query_compact_revision(source: &Source) -> Result<Option<Revision>, NoAnswer> {
     ask(Question::CompactRevision, source.client.compact_revision(None)).await
 }
 
-/// How long one member may take for a full hash that is expected to take so long.
-pub(crate) fn patience(expected: Duration) -> Duration {
+/// Returns the timeout for one member's full hash, given the expected duration of the request.
+pub(crate) fn full_hash_timeout(expected: Duration) -> Duration {
     expected.saturating_mul(8).max(PATIENCE * 2)
 }

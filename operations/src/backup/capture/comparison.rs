@@ -1,4 +1,4 @@
-//! Compares the members before a capture, as the policy says, and what the manifest records of it.
+//! Compares the members' hashes before a snapshot, and builds the manifest fields for the result.
 
 use std::time::Duration;
 
@@ -9,178 +9,204 @@ use etcdr_schemas::manifest::{
 };
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
-use super::agreement::{self, NoHash, Verdict};
-use super::compare::{self, Voice};
+use super::agreement::{self, HashVerdict, MissingHash};
+use super::compare::{self, HashCandidate};
 use super::health::Health;
-use super::policy::{self, AgreementPolicy, Plan};
+use super::policy::{self, AgreementPolicy, ComparisonPlan};
 use super::source::Source;
 
-/// What earlier snapshots of the cluster say of comparisons.
+/// The comparison state that the cluster's most recent snapshot manifest records.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Earlier {
+pub(crate) struct PreviousComparison {
+    /// The most recent full comparison.
     pub(crate) last_full: Option<FullAgreement>,
+    /// The members that had no cached hash for the latest compaction, and had to compute one.
     pub(crate) computed: Option<ComputedHashes>,
 }
 
-/// Snapshots that are looked at: the newest may be of another cluster of this name.
-const LOOKED_AT: usize = 8;
+/// The number of recent manifests to search. The newest one may belong to another etcd cluster with
+/// the same cluster name.
+const MAX_SEARCHED_SNAPSHOTS: usize = 8;
 
-/// Longest wait for them: without them, the members are compared as if there were none.
-const STORE_PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for reading recent manifests. If it expires, the members are compared as if there
+/// were no earlier snapshots.
+const MANIFEST_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the newest snapshots of this cluster say.
-pub(crate) async fn earlier(
+/// Reads the comparison state from the newest snapshot of the etcd cluster `cluster_id`. Returns an
+/// empty state if there is no such snapshot or the read fails.
+pub(crate) async fn load_previous(
     repository: &Repository,
     name: &ClusterName,
-    cluster: Option<ClusterId>,
-) -> Earlier {
+    cluster_id: Option<ClusterId>,
+) -> PreviousComparison {
     let read = async {
         let ids = repository.list(name).await.ok()?.ids;
-        let newest: Vec<SnapshotId> = ids.into_iter().take(LOOKED_AT).collect();
-        let (manifests, _) = repository.manifests(name, &newest).await;
-        let same = |manifest: &Manifest| cluster.is_some() && manifest.cluster_id == cluster;
-        manifests.into_iter().map(|loaded| loaded.manifest).find(same).map(|one| of(&one))
+        let recent_ids: Vec<SnapshotId> = ids.into_iter().take(MAX_SEARCHED_SNAPSHOTS).collect();
+        let (manifests, _) = repository.manifests(name, &recent_ids).await;
+
+        let is_same_cluster =
+            |manifest: &Manifest| cluster_id.is_some() && manifest.cluster_id == cluster_id;
+        let newest = manifests.into_iter().map(|loaded| loaded.manifest).find(is_same_cluster)?;
+        Some(PreviousComparison::from_manifest(&newest))
     };
-    tokio::time::timeout(STORE_PATIENCE, read).await.ok().flatten().unwrap_or_default()
+    tokio::time::timeout(MANIFEST_READ_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
 }
 
-/// What one manifest says.
-fn of(manifest: &Manifest) -> Earlier {
-    let computed = manifest.agreement.as_ref().and_then(|agreement| agreement.computed.clone());
-    Earlier { last_full: manifest.last_full(), computed }
+impl PreviousComparison {
+    fn from_manifest(manifest: &Manifest) -> Self {
+        let computed = manifest.agreement.as_ref().and_then(|agreement| agreement.computed.clone());
+        Self { last_full: manifest.last_full(), computed }
+    }
 }
 
-/// How the members were compared, and with what result.
+/// The method and the result of comparing the members' hashes.
 #[derive(Debug, Clone)]
 pub(crate) struct Comparison {
-    pub(crate) verdict: Verdict,
-    how: AgreementKind,
+    pub(crate) verdict: HashVerdict,
+    method: AgreementKind,
+    /// The reason why the comparison was skipped, or used cached hashes instead of a full HashKV.
     reason: Option<String>,
+    /// The most recent full comparison before this one.
     last_full: Option<FullAgreement>,
+    /// The members that had no cached hash for the latest compaction, and had to compute one.
     computed: Option<ComputedHashes>,
-    /// Of a full comparison: how long the slowest member took; absent where one that answers was
-    /// not compared, so that it does not count as done.
-    complete: Option<Duration>,
+    /// The time that the slowest member took in a full comparison. `None` unless every reachable
+    /// voter was compared, so that a partial comparison does not count as done.
+    slowest_duration: Option<Duration>,
 }
 
-/// Compares the members of a cluster.
-pub(crate) async fn compare(
+/// Compares the members' hashes, using the method that `policy` selects.
+pub(crate) async fn compare_members(
     source: &Source,
     health: &Health,
     policy: &AgreementPolicy,
-    earlier: Earlier,
+    previous: PreviousComparison,
     now: DateTime<Utc>,
 ) -> Comparison {
-    let in_use = source.status().map_or(0, |status| status.db_size_in_use);
-    let last = earlier.last_full.as_ref();
-    let Plan { how, reason } = policy::decide(policy, last, in_use, now);
-    let expected = policy::stall(last, in_use);
-    let blank = Comparison {
-        verdict: Verdict::default(),
-        how: AgreementKind::None,
+    let bytes_in_use = source.status().map_or(0, |status| status.db_size_in_use);
+    let last_full = previous.last_full.as_ref();
+    let ComparisonPlan { method, reason } =
+        policy::plan_comparison(policy, last_full, bytes_in_use, now);
+    let expected_stall = policy::stall(last_full, bytes_in_use);
+
+    let empty = Comparison {
+        verdict: HashVerdict::default(),
+        method: AgreementKind::None,
         reason,
-        last_full: earlier.last_full,
-        computed: earlier.computed,
-        complete: None,
+        last_full: previous.last_full,
+        computed: previous.computed,
+        slowest_duration: None,
     };
-    let none = |reason: String| Comparison { reason: Some(reason), ..blank.clone() };
-    if how == AgreementKind::None {
-        return blank;
+    let skipped = |reason: String| Comparison { reason: Some(reason), ..empty.clone() };
+
+    if method == AgreementKind::None {
+        return empty;
     }
     let Some(status) = source.status() else {
-        return none("the source member did not report its member ID".to_owned());
+        return skipped("the source member did not report its member ID".to_owned());
     };
-    if let Some(lost) = health.lost() {
-        return none(lost.to_string());
+    if let Some(quorum) = health.lost() {
+        return skipped(quorum.to_string());
     }
-    let voices = compare::voices(source, health);
-    match how {
+
+    let candidates = compare::hash_candidates(source, health);
+    match method {
         AgreementKind::Full => {
-            // Without a linearizable read, what the source has is what all should have.
-            let at = status.revision.max(health.revision);
-            let (mut answers, slowest) =
-                compare::full(&voices, at, compare::patience(expected)).await;
-            answers.extend(silent(health));
-            let verdict = agreement::weigh(at, status.member_id, &answers);
-            let complete = is_complete(&verdict, &voices).then_some(slowest);
+            // If the linearizable read failed, every member should still have the source's
+            // revision.
+            let revision = status.revision.max(health.revision);
+            let timeout = compare::full_hash_timeout(expected_stall);
+            let (mut responses, slowest) =
+                compare::query_full_hashes(&candidates, revision, timeout).await;
+            responses.extend(unreachable_responses(health));
+
+            let verdict = agreement::weigh(revision, status.member_id, &responses);
+            let slowest_duration = is_complete(&verdict, &candidates).then_some(slowest);
             if verdict.hash_kv.is_some() {
-                Comparison { verdict, how, complete, ..blank }
+                Comparison { verdict, method, slowest_duration, ..empty }
             } else {
-                Comparison { verdict, ..none("no member returned its HashKV".to_owned()) }
+                Comparison { verdict, ..skipped("no member returned its HashKV".to_owned()) }
             }
         }
-        _ => cached(source, health, &voices, blank).await,
+        _ => compare_cached_hashes(source, health, &candidates, empty).await,
     }
 }
 
-/// Whether all that answer were compared.
-fn is_complete(verdict: &Verdict, voices: &[Voice<'_>]) -> bool {
-    let Some(hash) = &verdict.hash_kv else { return false };
-    let compared = |voice: &Voice<'_>| {
-        hash.agreed.contains(&voice.member)
-            || hash.dissented.iter().any(|one| one.member_id == voice.member)
+/// Returns `true` if every reachable member that serves HashKV was compared.
+fn is_complete(verdict: &HashVerdict, candidates: &[HashCandidate<'_>]) -> bool {
+    let Some(hash_kv) = &verdict.hash_kv else { return false };
+    let was_compared = |candidate: &HashCandidate<'_>| {
+        hash_kv.agreed.contains(&candidate.member)
+            || hash_kv.dissented.iter().any(|dissent| dissent.member_id == candidate.member)
     };
-    voices.iter().filter(|voice| voice.counts()).all(compared)
+    candidates.iter().filter(|candidate| candidate.serves_hash_kv()).all(was_compared)
 }
 
-/// Members whose silence is known already.
-fn silent(health: &Health) -> impl Iterator<Item = agreement::Answer> {
-    health.unasked.iter().filter_map(|failed| {
-        let member = failed.silent_member()?;
-        let result = Err(NoHash::Excused(failed.reason.clone()));
+/// Returns a response without a hash for each member that is already known to be unreachable.
+fn unreachable_responses(health: &Health) -> impl Iterator<Item = agreement::Answer> {
+    health.unasked.iter().filter_map(|failure| {
+        let member = failure.silent_member()?;
+        let result = Err(MissingHash::Skipped(failure.reason.clone()));
         Some(agreement::Answer { member, result })
     })
 }
 
-async fn cached(
+/// Compares the hashes that the members cached during compaction. `empty` is the result to return,
+/// with an added reason, if no comparison is possible.
+async fn compare_cached_hashes(
     source: &Source,
     health: &Health,
-    voices: &[Voice<'_>],
-    blank: Comparison,
+    candidates: &[HashCandidate<'_>],
+    empty: Comparison,
 ) -> Comparison {
-    let none = |reason: &str| {
-        let reason = match &blank.reason {
-            Some(before) => format!("{before}; {reason}"),
+    let skipped = |reason: &str| {
+        let reason = match &empty.reason {
+            Some(policy_reason) => format!("{policy_reason}; {reason}"),
             None => reason.to_owned(),
         };
-        Comparison { reason: Some(reason), ..blank.clone() }
+        Comparison { reason: Some(reason), ..empty.clone() }
     };
-    let Some(own) = source.member() else { return blank };
+
+    let Some(source_id) = source.member() else { return empty };
     let voters = health.members.iter().filter(|member| !member.learner).count();
     if voters < 2 {
-        return none("there is no other member to compare with");
+        return skipped("there is no other member to compare with");
     }
-    if voices.iter().all(|voice| voice.excuse_from_cached().is_some()) {
-        return none(
+    if candidates.iter().all(|candidate| candidate.cached_skip_reason().is_some()) {
+        return skipped(
             "the members do not cache compaction hashes (this requires etcd 3.5.10 or later)",
         );
     }
-    let compact = match compare::newest_compaction(source).await {
-        Ok(Some(compact)) => compact,
+
+    let compact_revision = match compare::query_compact_revision(source).await {
+        Ok(Some(revision)) => revision,
         Ok(None) => {
-            return none("the cluster has never been compacted, so there is no cached hash");
+            return skipped("the cluster has never been compacted, so there is no cached hash");
         }
-        Err(failed) => {
-            let comparison = none("the compaction revision is unknown");
-            let verdict = Verdict::unanswered(failed);
+        Err(failure) => {
+            let comparison = skipped("the compaction revision is unknown");
+            let verdict = HashVerdict::from_failed_query(failure);
             return Comparison { verdict, ..comparison };
         }
     };
-    let found = compare::cached(voices, compact, blank.computed.as_ref()).await;
-    let mut answers = found.answers;
-    answers.extend(silent(health));
-    let verdict = agreement::weigh(found.at, own, &answers);
-    let computed = found.computed;
+
+    let hashes =
+        compare::query_cached_hashes(candidates, compact_revision, empty.computed.as_ref()).await;
+    let mut responses = hashes.responses;
+    responses.extend(unreachable_responses(health));
+
+    let verdict = agreement::weigh(hashes.revision, source_id, &responses);
+    let computed = hashes.computed;
     if verdict.hash_kv.is_some() {
-        Comparison { verdict, how: AgreementKind::Cached, computed, ..blank }
+        Comparison { verdict, method: AgreementKind::Cached, computed, ..empty }
     } else {
-        Comparison { verdict, computed, ..none("no member has a cached hash") }
+        Comparison { verdict, computed, ..skipped("no member has a cached hash") }
     }
 }
 
 impl Comparison {
-    /// As seen from the member that is saved.
-    pub(crate) fn seen_from(&self, source: &Source) -> Self {
+    /// Returns this comparison as it applies to a snapshot taken from `source`.
+    pub(crate) fn for_source(&self, source: &Source) -> Self {
         let verdict = match source.member() {
             Some(member) => self.verdict.seen_from(member),
             None => self.verdict.clone(),
@@ -188,27 +214,29 @@ impl Comparison {
         Self { verdict, ..self.clone() }
     }
 
-    /// What the manifest of a snapshot records: its `hash_kv` and its `agreement`.
-    pub(crate) fn record(
+    /// Converts this comparison to the `hash_kv` and `agreement` fields of a snapshot manifest.
+    pub(crate) fn into_manifest_fields(
         self,
         snapshot: SnapshotId,
-        at: DateTime<Utc>,
-        in_use: Option<u64>,
+        started_at: DateTime<Utc>,
+        db_size_in_use: Option<u64>,
     ) -> (Option<HashKv>, Agreement) {
-        let Self { verdict, how, reason, last_full, computed, complete } = self;
-        let hash = verdict.hash_kv;
-        let this = complete.map(|slowest| FullAgreement {
+        let Self { verdict, method, reason, last_full, computed, slowest_duration } = self;
+        let hashes = verdict.hash_kv;
+
+        let current_full = slowest_duration.map(|slowest| FullAgreement {
             snapshot,
-            at,
+            at: started_at,
             slowest_ms: u64::try_from(slowest.as_millis()).ok(),
-            db_size_in_use: in_use,
-            dissent: hash.as_ref().is_some_and(|hash| !hash.dissented.is_empty()),
+            db_size_in_use,
+            dissent: hashes.as_ref().is_some_and(|hashes| !hashes.dissented.is_empty()),
         });
-        let last_full = this.or(last_full);
-        let (hash_kv, compared) = match how {
-            AgreementKind::Full => (hash, None),
-            AgreementKind::Cached | AgreementKind::None => (None, hash),
+        let last_full = current_full.or(last_full);
+
+        let (hash_kv, compared) = match method {
+            AgreementKind::Full => (hashes, None),
+            AgreementKind::Cached | AgreementKind::None => (None, hashes),
         };
-        (hash_kv, Agreement { how, reason, compared, last_full, computed })
+        (hash_kv, Agreement { how: method, reason, compared, last_full, computed })
     }
 }

@@ -1,5 +1,7 @@
-//! Asks what is worth knowing of the cluster before a capture: members, alarms, the linearizable
-//! revision, and how the other members are. What cannot be asked is noted, and the capture goes on.
+//! Queries the health of the cluster before a snapshot is taken.
+//!
+//! The queries cover the member list, alarms, the linearizable revision and the status of the other
+//! members. A failed query is recorded, and does not prevent the snapshot.
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Status};
 use etcdr_schemas::manifest::{Alarm, Member};
@@ -11,246 +13,271 @@ use super::quorum::{self, Read, Voices};
 use super::source::Source;
 use super::v2_store;
 
-/// Most URLs of one member that are tried.
-const MAX_URLS: usize = 8;
+/// The maximum number of client URLs to try for each member.
+const MAX_CLIENT_URLS: usize = 8;
 
-/// Most members that are asked; etcd advises against more than seven.
+/// The maximum number of members to query. etcd recommends at most seven members.
 const MAX_MEMBERS: usize = 32;
 
-/// What is known of the cluster before the capture.
+/// The state of the cluster immediately before a snapshot.
 pub(crate) struct Health {
-    /// The members; empty when they are not known.
+    /// The cluster's members, or an empty list if the query failed.
     pub(crate) members: Vec<Member>,
+    /// The active alarms.
     pub(crate) alarms: Vec<Alarm>,
-    /// The newest revision that the cluster is known to have reached.
+    /// The highest revision that the cluster is known to have reached.
     pub(crate) revision: Revision,
-    /// Whether there is quorum; `None` when nothing speaks for or against it.
+    /// The quorum status, or `None` if it could not be determined.
     pub(crate) quorum: Option<Quorum>,
-    /// The other members that answered.
-    pub(crate) others: Vec<Reached>,
-    /// What could not be asked.
+    /// The members that responded, excluding the source member.
+    pub(crate) others: Vec<ReachableMember>,
+    /// The queries that failed.
     pub(crate) unasked: Vec<NoAnswer>,
-    /// Whether the source has answered nothing at all.
+    /// Whether the source member did not respond to any query, not even with a rejection.
     pub(crate) silent: bool,
-    /// Whether the source has keys in etcd's v2 store.
+    /// Whether the source member has keys in etcd's v2 store.
     pub(crate) v2_keys: bool,
-    /// What etcd reports of itself.
+    /// Warnings about v2 keys, alarms and errors that the source member reports.
     pub(crate) warnings: Vec<Notice>,
 }
 
-/// A member that answered, and the connection to it.
-pub(crate) struct Reached {
+/// A member that reported its status, with the connection to that member.
+pub(crate) struct ReachableMember {
     pub(crate) client: Client,
     pub(crate) options: ConnectOptions,
     pub(crate) status: Status,
 }
 
 impl Health {
-    /// Whether the cluster is known to have lost its quorum.
+    /// Returns the quorum status if the cluster is known to have lost quorum.
     pub(crate) fn lost(&self) -> Option<Quorum> {
         self.quorum.filter(|quorum| !quorum.held)
     }
 
-    /// Reasons not to trust a snapshot at this revision: no quorum, lag, CORRUPT. Not to know
-    /// something is none.
-    pub(crate) fn suspicions(&self, saved: Revision) -> Vec<String> {
+    /// Returns the reasons to mark a snapshot at `snapshot_revision` as suspect: lost quorum, a
+    /// lagging source member, or a CORRUPT alarm. A failed query is not such a reason.
+    pub(crate) fn suspicions(&self, snapshot_revision: Revision) -> Vec<String> {
         let mut reasons = Vec::new();
-        if let Some(lost) = self.lost() {
-            reasons.push(format!("{lost}; unreachable members may have newer data"));
+        if let Some(quorum) = self.lost() {
+            reasons.push(format!("{quorum}; unreachable members may have newer data"));
         }
-        if saved < self.revision {
+
+        if snapshot_revision < self.revision {
             reasons.push(format!(
-                "the source member was at revision {saved}, behind the cluster's revision {}",
+                "the source member was at revision {snapshot_revision}, behind the cluster's \
+                 revision {}",
                 self.revision
             ));
         }
-        let corrupt = self.alarms.iter().filter(|alarm| alarm.kind == "CORRUPT");
+
+        let corrupt_alarms = self.alarms.iter().filter(|alarm| alarm.kind == "CORRUPT");
         reasons.extend(
-            corrupt.map(|alarm| format!("member {} has raised a CORRUPT alarm", alarm.member_id)),
+            corrupt_alarms
+                .map(|alarm| format!("member {} has raised a CORRUPT alarm", alarm.member_id)),
         );
         reasons
     }
 }
 
-/// Asks for members, alarms and the linearizable revision, and the other members how they are. A
-/// cluster that answers none of it is saved, too: that may be the last chance.
+/// Queries the member list, the alarms, the linearizable revision and the other members' status.
 ///
-/// The linearizable read is served by the source itself, after it has applied everything up to it:
-/// the snapshot that is opened next holds at least this revision.
+/// This function never fails. A cluster that responds to none of the queries is still backed up,
+/// because this may be the last chance to do so.
+///
+/// The source member serves the linearizable read only after it has applied all earlier writes. A
+/// snapshot stream that is opened afterwards therefore contains at least that revision.
 pub(crate) async fn examine(source: &Source) -> Health {
-    let mut unasked: Vec<NoAnswer> = source.status.as_ref().err().cloned().into_iter().collect();
-    let (read, alarms, members, v2_keys) = tokio::join!(
-        linearizable(source),
-        raised(source),
-        // Not linearizable: that would need quorum, and a list that is a moment old does as well.
+    let mut failures: Vec<NoAnswer> = source.status.as_ref().err().cloned().into_iter().collect();
+    let (revision, alarms, members, v2_keys) = tokio::join!(
+        query_linearizable_revision(source),
+        query_alarms(source),
+        // A linearizable list would need quorum, and a slightly stale list is good enough.
         ask(Question::Members, source.client.member_list(false)),
         v2_store::has_v2_keys(source),
     );
-    let hangs = |failed: Option<&NoAnswer>| failed.is_some_and(|failed| !failed.refused);
-    let silent = hangs(source.status.as_ref().err())
-        && hangs(read.as_ref().err())
-        && hangs(alarms.as_ref().err())
-        && hangs(members.as_ref().err());
-    let mut known = |failed: NoAnswer| unasked.push(failed);
-    let outcome = match &read {
+
+    let got_no_response =
+        |failure: Option<&NoAnswer>| failure.is_some_and(|failure| !failure.is_rejected);
+    let is_unresponsive = got_no_response(source.status.as_ref().err())
+        && got_no_response(revision.as_ref().err())
+        && got_no_response(alarms.as_ref().err())
+        && got_no_response(members.as_ref().err());
+    let read_outcome = match &revision {
         Ok(_) => Read::Answered,
-        Err(failed) if failed.refused => Read::NotAsked,
+        Err(failure) if failure.is_rejected => Read::NotAsked,
         Err(_) => Read::Failed,
     };
-    let read = read.map_err(&mut known).ok();
-    let alarms = alarms.map_err(&mut known).ok();
-    let members = members.map_err(&mut known).unwrap_or_default();
-    let (others, mute) = ask_others(source, &members).await;
-    let quorum = quorum::judge(outcome, voices(source, &members, &others));
-    unasked.extend(mute);
+
+    let mut record_failure = |failure: NoAnswer| failures.push(failure);
+    let revision = revision.map_err(&mut record_failure).ok();
+    let alarms = alarms.map_err(&mut record_failure).ok();
+    let members = members.map_err(&mut record_failure).unwrap_or_default();
+
+    let (others, member_failures) = query_other_members(source, &members).await;
+    let quorum = quorum::judge(read_outcome, count_voters(source, &members, &others));
+    failures.extend(member_failures);
+
     let status = source.status();
     let mut warnings = Vec::from_iter(v2_keys.then(v2_store::warning));
-    let raised = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
-    warnings.extend(raised.iter().map(Alarm::notice));
-    let reports = status.map_or(&[][..], |status| &status.errors);
-    let own = |error: &&String| !error.contains(ALARM) && !error.contains("no leader");
-    warnings.extend(
-        reports
-            .iter()
-            .filter(own)
-            .map(|error| NoticeKind::MemberErrors.with(format!("etcd reports: {error}"))),
-    );
+    let alarms = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
+    warnings.extend(alarms.iter().map(Alarm::notice));
+    for error in status.map_or(&[][..], |status| &status.errors) {
+        // Alarms and lost quorum are reported separately.
+        if !error.contains(ALARM_PREFIX) && !error.contains("no leader") {
+            warnings.push(NoticeKind::MemberErrors.with(format!("etcd reports: {error}")));
+        }
+    }
+
     Health {
-        revision: newest(read, &others),
+        revision: cluster_revision(revision, &others),
         members,
-        alarms: raised,
+        alarms,
         quorum,
         others,
-        unasked,
-        silent,
+        unasked: failures,
+        silent: is_unresponsive,
         v2_keys,
         warnings,
     }
 }
 
-/// A read needs a leader; without one it would only be waited for.
-async fn linearizable(source: &Source) -> Result<Revision, NoAnswer> {
-    match source.knows_leader() {
-        Some(false) => Err(NoAnswer::new(Question::LinearizableRead, NO_LEADER)),
+/// Reads the cluster's current revision. Fails immediately if the member has no leader, because the
+/// read would only time out.
+async fn query_linearizable_revision(source: &Source) -> Result<Revision, NoAnswer> {
+    match source.has_leader() {
+        Some(false) => Err(NoAnswer::new(Question::LinearizableRead, NO_LEADER_REASON)),
         _ => ask(Question::LinearizableRead, source.client.current_revision()).await,
     }
 }
 
-/// So does the list of alarms: all members agree on it.
-async fn raised(source: &Source) -> Result<Vec<Alarm>, NoAnswer> {
-    match source.knows_leader() {
-        Some(false) => Err(NoAnswer::new(Question::Alarms, NO_LEADER)),
+/// Lists the active alarms. Fails immediately if the member has no leader, because listing alarms
+/// requires consensus.
+async fn query_alarms(source: &Source) -> Result<Vec<Alarm>, NoAnswer> {
+    match source.has_leader() {
+        Some(false) => Err(NoAnswer::new(Question::Alarms, NO_LEADER_REASON)),
         _ => ask(Question::Alarms, source.client.alarms()).await,
     }
 }
 
-const NO_LEADER: &str = "the member has no leader";
+const NO_LEADER_REASON: &str = "the member has no leader";
 
-/// What stands before the kind of an alarm in a member's own report (etcd's `AlarmMember` as text).
-const ALARM: &str = "alarm:";
+/// The prefix of the alarm type in a member's status errors (etcd's `AlarmMember` in text form).
+const ALARM_PREFIX: &str = "alarm:";
 
-/// The alarms that a member reports with its status: there they need no quorum.
+/// Parses the alarms from a member's status errors. Unlike listing alarms, this needs no quorum.
 #[must_use]
 pub fn reported_alarms(status: &Status) -> Vec<Alarm> {
-    let parse = |error: &String| {
-        let (member, rest) = error.trim().strip_prefix("memberID:")?.split_once(' ')?;
-        let kind = rest.trim().strip_prefix(ALARM)?;
-        Some(Alarm { member_id: MemberId(member.parse().ok()?), kind: kind.to_owned() })
+    let parse_alarm = |error: &String| {
+        let (member_id, rest) = error.trim().strip_prefix("memberID:")?.split_once(' ')?;
+        let kind = rest.trim().strip_prefix(ALARM_PREFIX)?;
+        Some(Alarm { member_id: MemberId(member_id.parse().ok()?), kind: kind.to_owned() })
     };
-    status.errors.iter().filter_map(parse).collect()
+    status.errors.iter().filter_map(parse_alarm).collect()
 }
 
-/// The linearizable revision, and where it could not be read what the other members have reached.
-/// (Those are asked after a read: what is written meanwhile is no lag.)
-fn newest(read: Option<Revision>, others: &[Reached]) -> Revision {
-    let reached = others.iter().map(|one| one.status.revision).max();
-    read.or(reached).unwrap_or_default()
+/// Returns the linearizable revision or, if that read failed, the highest revision of the other
+/// members.
+///
+/// The read takes precedence because the other members are queried later. Writes that happen in
+/// between must not count as lag.
+fn cluster_revision(linearizable: Option<Revision>, others: &[ReachableMember]) -> Revision {
+    let highest = others.iter().map(|member| member.status.revision).max();
+    linearizable.or(highest).unwrap_or_default()
 }
 
-fn voices(source: &Source, members: &[Member], others: &[Reached]) -> Voices {
-    let votes = |id: MemberId| members.iter().any(|member| member.id == id && !member.learner);
-    let answered = source.status().into_iter().chain(others.iter().map(|one| &one.status));
-    let leaders: Vec<bool> = answered.clone().map(|status| status.leader.is_some()).collect();
+/// Counts the voting members and those that responded, and checks if any member reports a leader.
+fn count_voters(source: &Source, members: &[Member], others: &[ReachableMember]) -> Voices {
+    let is_voter = |id: MemberId| members.iter().any(|member| member.id == id && !member.learner);
+    let statuses = source.status().into_iter().chain(others.iter().map(|member| &member.status));
+    let has_leader: Vec<bool> = statuses.clone().map(|status| status.leader.is_some()).collect();
+
     Voices {
         voters: members.iter().filter(|member| !member.learner).count(),
-        answering: answered.filter(|status| votes(status.member_id)).count(),
-        leader: (!leaders.is_empty()).then(|| leaders.contains(&true)),
+        answering: statuses.filter(|status| is_voter(status.member_id)).count(),
+        leader: (!has_leader.is_empty()).then(|| has_leader.contains(&true)),
     }
 }
 
-/// All members but the source, at once.
-async fn ask_others(source: &Source, members: &[Member]) -> (Vec<Reached>, Vec<NoAnswer>) {
-    let own = source.member();
-    let others = members.iter().filter(|member| Some(member.id) != own).take(MAX_MEMBERS);
-    let asked = others.map(|member| async move {
-        let question = Question::MemberStatus(member.id);
-        let reached = async {
+/// Queries the status of all members except the source concurrently. Returns the members that
+/// responded, and the failures of the rest.
+async fn query_other_members(
+    source: &Source,
+    members: &[Member],
+) -> (Vec<ReachableMember>, Vec<NoAnswer>) {
+    let source_id = source.member();
+    let others = members.iter().filter(|member| Some(member.id) != source_id).take(MAX_MEMBERS);
+    let queries = others.map(|member| async move {
+        let query = Question::MemberStatus(member.id);
+        let request = async {
             let (client, options) = reach(member, &source.options).await?;
             let status = client.status().await?;
             if status.member_id == member.id {
-                Ok(Reached { client, options, status })
+                Ok(ReachableMember { client, options, status })
             } else {
                 Err(ReachError::Other(options.endpoint, status.member_id))
             }
         };
-        let reached = tokio::time::timeout(PATIENCE, reached).await;
-        let reached = reached.unwrap_or(Err(ReachError::Late));
-        reached.map_err(|error| NoAnswer::new(question, error.to_string()))
+        let result = tokio::time::timeout(PATIENCE, request).await;
+        let result = result.unwrap_or(Err(ReachError::Late));
+        result.map_err(|error| NoAnswer::new(query, error.to_string()))
     });
-    let (mut reached, mut silent) = (Vec::new(), Vec::new());
-    for result in join_all(asked).await {
+
+    let mut reachable = Vec::new();
+    let mut failures = Vec::new();
+    for result in join_all(queries).await {
         match result {
-            Ok(one) => reached.push(one),
-            Err(failed) => silent.push(failed),
+            Ok(member) => reachable.push(member),
+            Err(failure) => failures.push(failure),
         }
     }
-    (reached, silent)
+    (reachable, failures)
 }
 
-/// Why a member was not reached.
+/// The reason why a member is unreachable.
 #[derive(Debug, thiserror::Error)]
 pub enum ReachError {
-    /// It was added and never started.
+    /// The member was added to the cluster but has never started.
     #[error("the member has not started yet")]
     NotStarted,
-    /// Clients cannot know where it is.
+    /// The member advertises no client URL.
     #[error("the member does not advertise a client URL")]
     NoUrl,
-    /// It cannot be asked.
+    /// The connection or the request failed.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// Another member answers at its URL.
+    /// A different member responded at the URL. Contains the URL and that member's ID.
     #[error("a different member ({1}) responded at {0}")]
     Other(String, MemberId),
-    /// It does not answer in time.
+    /// The member did not respond within the timeout.
     #[error("timed out after {} s", PATIENCE.as_secs())]
     Late,
-    /// It was removed.
+    /// The member has been removed from the cluster.
     #[error("the member was removed from the cluster")]
     Removed,
 }
 
-/// Connects to a member by one of its client URLs.
+/// Connects to a member, trying its client URLs in order.
 ///
 /// # Errors
-/// The error of the last URL, or that there is none.
+/// Returns the error for the last URL tried, or the reason why the member has no client URL.
 pub async fn reach(
     member: &Member,
     options: &ConnectOptions,
 ) -> Result<(Client, ConnectOptions), ReachError> {
-    let mut last = match member.name.as_str() {
+    let mut last_error = match member.name.as_str() {
         "" => ReachError::NotStarted,
         _ => ReachError::NoUrl,
     };
-    for url in member.client_urls.iter().take(MAX_URLS) {
+
+    for url in member.client_urls.iter().take(MAX_CLIENT_URLS) {
         let mut options = options.at(url);
         options.dial_timeout = options.dial_timeout.min(PATIENCE);
         match Client::connect(&options).await {
             Ok(client) => return Ok((client, options)),
-            Err(error) => last = error.into(),
+            Err(error) => last_error = error.into(),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -260,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_are_read_from_a_members_status() {
+    fn alarms_are_parsed_from_member_status() {
         let errors = ["memberID:7 alarm:CORRUPT ", "etcdserver: no leader", "memberID:x alarm:Y"];
         let status = Status {
             cluster_id: ClusterId(1),
@@ -277,6 +304,7 @@ mod tests {
             db_size_in_use: 0,
             errors: errors.map(str::to_owned).to_vec(),
         };
+
         let alarm = Alarm { member_id: MemberId(7), kind: "CORRUPT".to_owned() };
         assert_eq!(reported_alarms(&status), [alarm]);
     }

@@ -1,5 +1,5 @@
-//! Moves the bytes of a snapshot file into the repository, scans them on the way, and proves what
-//! was stored by reading it back.
+//! Uploads snapshot data to the repository, scanning it in transit, and verifies it by reading it
+//! back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,96 +19,107 @@ use tokio::time::Instant;
 use super::{Pace, Stages};
 use crate::Error;
 
-/// Where and how an image is stored.
-pub(crate) struct Target<'a> {
+/// The destination and options for storing snapshot data.
+pub(crate) struct IngestTarget<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) cluster: &'a ClusterName,
+    /// The compression and encryption options.
     pub(crate) seal: SealOptions,
+    /// The time that becomes part of the snapshot ID.
     pub(crate) started_at: DateTime<Utc>,
+    /// The random part of the snapshot ID.
     pub(crate) nonce: u32,
+    /// The limits on the rate and duration of the stream, or `None` for no limits.
     pub(crate) pace: Option<&'a Pace>,
 }
 
-/// An image that a manifest may be written for.
-pub(crate) struct Ingested {
+/// Snapshot data that has been stored and verified, and is ready for a manifest.
+pub(crate) struct IngestedImage {
     pub(crate) id: SnapshotId,
-    pub(crate) proven: ProvenImage,
+    /// The stored object, which has been read back.
+    pub(crate) verified: ProvenImage,
+    /// The checksum and metadata that were extracted from the stream.
     pub(crate) scanned: ScannedSnapshot,
-    pub(crate) timing: Timing,
+    pub(crate) timing: IngestTiming,
 }
 
-/// How long the parts took.
+/// The durations of streaming, uploading and reading back the snapshot data.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Timing {
+pub(crate) struct IngestTiming {
     stream: Duration,
     upload: Duration,
     read_back: Duration,
 }
 
-impl Timing {
-    /// Adds them to the stages that are known already.
+impl IngestTiming {
+    /// Returns `stages` with these three durations filled in.
     pub(crate) const fn into_stages(self, stages: Stages) -> Stages {
         let Self { stream, upload, read_back } = self;
         Stages { stream, upload, read_back, ..stages }
     }
 }
 
-/// Stores all of `stream`, gives it the name that its own bytes ask for, and reads it back.
+/// Uploads all of `stream`, names the object after the revision that it contains, and reads it
+/// back.
 ///
-/// The upload is completed only when the scanner has found the bytes to be a whole snapshot whose
-/// digest matches. After an error nothing is left but, where the store failed too, an orphan that
-/// nobody refers to.
-pub(crate) async fn run<E: Into<Error>>(
-    target: Target<'_>,
+/// The upload is completed only if the scanner finds a complete snapshot with a matching checksum.
+/// An error leaves nothing behind, except for an orphaned object if the cleanup also fails.
+pub(crate) async fn store_stream<E: Into<Error>>(
+    target: IngestTarget<'_>,
     stream: impl Stream<Item = Result<Bytes, E>>,
     progress: &Arc<dyn Progress>,
-) -> Result<Ingested, Error> {
-    let Target { repository, cluster, seal, started_at, nonce, pace } = target;
+) -> Result<IngestedImage, Error> {
+    let IngestTarget { repository, cluster, seal, started_at, nonce, pace } = target;
     let tap = ScanTap {
         scanner: SnapshotScanner::new(),
         index: Some(IndexWriter::default()),
         scanned: None,
     };
-    let began = Instant::now();
+
+    let start = Instant::now();
     let mut upload = repository.begin_image(cluster, seal, started_at, nonce, tap).await?;
-    let filling = fill(&mut upload, stream, progress, pace);
-    let filled = match pace {
-        Some(pace) => pace.bound(filling).await,
-        None => filling.await,
+    let copy = copy_stream(&mut upload, stream, progress, pace);
+    let copy_result = match pace {
+        Some(pace) => pace.bound(copy).await,
+        None => copy.await,
     };
-    if let Err(error) = filled {
+    if let Err(error) = copy_result {
         upload.abort().await;
         return Err(error);
     }
-    let streamed = began.elapsed();
-    let (staged, tap) = upload.finish().await.map_err(engine_first)?;
+
+    let stream_elapsed = start.elapsed();
+    let (staged, tap) = upload.finish().await.map_err(unwrap_scanner_error)?;
     progress.end();
     let scanned = tap.scanned.ok_or(RepositoryError::Stopped)?;
-    // The id names the revision that the bytes hold, not the one that etcd reported before: writes
-    // go on while it streams.
+
+    // The ID contains the revision found in the data. The revision that etcd reported earlier may
+    // be outdated, because writes continue during a snapshot.
     let id = SnapshotId::new(started_at, scanned.facts.revision, nonce);
     let stored = repository.publish_image(staged, &id).await?;
-    let uploaded = began.elapsed();
-    // Read back before a manifest can name it: a restore gets what the store returns, and not what
-    // was sent to it.
+    let upload_elapsed = start.elapsed();
+
+    // Read the object back before a manifest refers to it. A restore gets the bytes that the
+    // storage backend returns, which may differ from those that were sent.
     match repository.read_back(&stored).await {
-        Ok(proven) => {
-            let timing = Timing {
-                stream: streamed,
-                upload: uploaded.saturating_sub(streamed),
-                read_back: began.elapsed().saturating_sub(uploaded),
+        Ok(verified) => {
+            let timing = IngestTiming {
+                stream: stream_elapsed,
+                upload: upload_elapsed.saturating_sub(stream_elapsed),
+                read_back: start.elapsed().saturating_sub(upload_elapsed),
             };
-            Ok(Ingested { id, proven, scanned, timing })
+            Ok(IngestedImage { id, verified, scanned, timing })
         }
         Err(error) => {
-            // The read-back's error is the one to report; an orphan does no harm.
+            // Report the read-back error even if the cleanup fails. An orphaned object is harmless.
             let _ = repository.discard(stored).await;
             Err(error.into())
         }
     }
 }
 
-async fn fill<E: Into<Error>>(
+/// Writes every chunk of `stream` to `upload`, reporting progress and applying the rate limits.
+async fn copy_stream<E: Into<Error>>(
     upload: &mut ImageUpload<ScanTap>,
     stream: impl Stream<Item = Result<Bytes, E>>,
     progress: &Arc<dyn Progress>,
@@ -117,21 +128,26 @@ async fn fill<E: Into<Error>>(
     pin_mut!(stream);
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.map_err(Into::into)?;
-        let bytes = chunk.len() as u64;
-        progress.advance(bytes);
+        let chunk_len = chunk.len() as u64;
+        progress.advance(chunk_len);
+
         if let Some(pace) = pace {
-            // Before it is written: with the last bytes etcd is done, however slow the store is.
-            pace.taken(bytes).await;
+            // Count the chunk before writing it. etcd's transaction ends with the last chunk,
+            // however slow the storage backend is.
+            pace.taken(chunk_len).await;
         }
-        upload.write(chunk).await.map_err(engine_first)?;
+        upload.write(chunk).await.map_err(unwrap_scanner_error)?;
     }
     Ok(())
 }
 
-/// Scans what flows by: etcd's digest, and the facts that the manifest records.
+/// Scans the data during an upload to verify etcd's checksum and extract the metadata for the
+/// manifest.
 struct ScanTap {
     scanner: SnapshotScanner,
+    /// The writer of the key index, or `None` once it has stopped producing entries.
     index: Option<IndexWriter>,
+    /// The result of the scan, available after the last chunk.
     scanned: Option<ScannedSnapshot>,
 }
 
@@ -158,12 +174,12 @@ impl Tap for ScanTap {
     }
 }
 
-/// An error that the scanner raised travels through the repository; here it becomes the engine's
-/// again.
-fn engine_first(error: RepositoryError) -> Error {
+/// Converts a repository error, restoring the original engine error if the scanner caused the
+/// failure.
+fn unwrap_scanner_error(error: RepositoryError) -> Error {
     match error {
         RepositoryError::Tap(cause) => match cause.downcast::<EngineError>() {
-            Ok(engine) => Error::Engine(*engine),
+            Ok(engine_error) => Error::Engine(*engine_error),
             Err(other) => Error::Repository(RepositoryError::Tap(other)),
         },
         other => Error::Repository(other),

@@ -1,8 +1,8 @@
-//! Limits how fast a capture takes bytes from etcd, and for how long.
+//! Limits the rate and the duration of a snapshot stream.
 //!
-//! Three limits, all on the side of the stream: bytes a second; pauses while the member's own disk
-//! is slow; and the longest time for which etcd's read transaction may be open. What decides
-//! ([`limit`]) is apart from what waits and asks ([`Pace`] and its watch).
+//! Three limits apply: a maximum number of bytes per second, pauses while the member's disk is
+//! slow, and a maximum time for which etcd's read transaction may stay open. [`limit`] computes the
+//! delays without I/O, [`Pace`] waits for them, and [`watch`] measures the member's latency.
 
 mod limit;
 mod watch;
@@ -14,134 +14,145 @@ use etcdr_schemas::config::{BackOff, CaptureConfig};
 use tokio::time::Instant;
 
 use crate::Error;
-use limit::{Brake, Rate};
+use limit::{PauseController, RateLimiter};
 
-/// Longest sleep before the limits are checked again: a pause may end early.
+/// The maximum time to sleep before checking the limits again, because a pause may end early.
 const MAX_SLEEP: Duration = Duration::from_millis(50);
 
-/// The pace of one capture. Shared by the stream, which asks it, and the watch, which slows it
-/// down.
+/// The throttle for one snapshot stream. It is shared by the stream's reader, which waits on it,
+/// and the latency monitor, which starts pauses.
 #[derive(Debug)]
 pub struct Pace {
     back_off: BackOff,
     metrics_url: Option<String>,
+    /// The maximum time for which etcd's read transaction may stay open.
     max_hold: Duration,
-    began: Instant,
+    /// The reference point for all times that are passed to the [`limit`] types.
+    created_at: Instant,
     state: Mutex<PaceState>,
 }
 
+/// The mutable part of a [`Pace`].
 #[derive(Debug)]
 struct PaceState {
-    rate: Option<Rate>,
-    brake: Brake,
-    /// When the stream was opened, and how many bytes it has.
+    rate_limiter: Option<RateLimiter>,
+    pauses: PauseController,
+    /// The time at which the stream was opened, and its total size in bytes.
     opened: Option<(Instant, u64)>,
-    taken: u64,
-    /// For how long it was open, once it is over.
-    held: Option<Duration>,
+    received_bytes: u64,
+    /// The time for which the stream was open, or `None` until the last byte has arrived.
+    final_duration: Option<Duration>,
 }
 
 impl Pace {
-    /// The pace of one capture; each capture has its own. `metrics_url` is where the member's
-    /// metrics are, when not at its endpoint.
+    /// Creates the throttle for one snapshot. Each snapshot needs its own. `metrics_url` is the
+    /// address of the member's metrics, if they are not served at its client endpoint.
     #[must_use]
     pub fn new(config: &CaptureConfig, metrics_url: Option<String>) -> Arc<Self> {
         let max_hold = config.max_hold.0;
         let state = PaceState {
-            rate: config.rate_limit.map(|limit| Rate::new(limit.0)),
-            // Half of the longest hold: pauses alone must not use up the time that the stream
-            // needs.
-            brake: Brake::new(&config.back_off, max_hold / 2),
+            rate_limiter: config.rate_limit.map(|limit| RateLimiter::new(limit.0)),
+            // Pauses may use at most half of `max_hold`, so that enough time remains for the
+            // stream.
+            pauses: PauseController::new(&config.back_off, max_hold / 2),
             opened: None,
-            taken: 0,
-            held: None,
+            received_bytes: 0,
+            final_duration: None,
         };
+
         let back_off = config.back_off.clone();
         let state = Mutex::new(state);
-        Arc::new(Self { back_off, metrics_url, max_hold, began: Instant::now(), state })
+        Arc::new(Self { back_off, metrics_url, max_hold, created_at: Instant::now(), state })
     }
 
-    /// For how long the stream was open, or is: so long was etcd's read transaction. Zero before it
-    /// is opened.
+    /// Returns the time for which the stream, and thus etcd's read transaction, has been open.
+    /// Returns zero before the stream is opened.
     #[must_use]
     pub fn held(&self) -> Duration {
         let state = self.lock();
-        let so_far = || state.opened.map(|(since, _)| since.elapsed());
-        state.held.or_else(so_far).unwrap_or_default()
+        let elapsed_so_far = || state.opened.map(|(opened_at, _)| opened_at.elapsed());
+        state.final_duration.or_else(elapsed_so_far).unwrap_or_default()
     }
 
-    /// For how long in all the capture gave way to etcd.
+    /// Returns the total time for which the stream was paused because etcd was slow.
     #[must_use]
     pub fn paused(&self) -> Duration {
-        self.lock().brake.spent(self.began.elapsed())
+        self.lock().pauses.total_paused(self.created_at.elapsed())
     }
 
-    /// The stream is going to be opened: from now on its time counts.
+    /// Starts the stream's timer. Call this immediately before requesting the snapshot.
     pub(crate) fn opening(&self) {
         let mut state = self.lock();
         state.opened = Some((Instant::now(), u64::MAX));
-        (state.taken, state.held) = (0, None);
+        state.received_bytes = 0;
+        state.final_duration = None;
     }
 
-    /// The stream says how many bytes it has.
+    /// Records the total size of the stream in bytes, once etcd has reported it.
     pub(crate) fn opened(&self, total: u64) {
         let mut state = self.lock();
-        let since = state.opened.map_or_else(Instant::now, |(since, _)| since);
-        state.opened = Some((since, total));
+        let opened_at = state.opened.map_or_else(Instant::now, |(opened_at, _)| opened_at);
+        state.opened = Some((opened_at, total));
     }
 
-    /// Counts bytes that came, and waits until more may be taken.
+    /// Records that `bytes` bytes were received, and waits until the limits allow reading more.
     pub(crate) async fn taken(&self, bytes: u64) {
-        let allowed = {
-            let (mut state, now) = (self.lock(), self.began.elapsed());
-            state.taken = state.taken.saturating_add(bytes);
-            if let Some((since, total)) = state.opened
-                && state.taken >= total
+        let rate_limit_end = {
+            let mut state = self.lock();
+            let now = self.created_at.elapsed();
+            state.received_bytes = state.received_bytes.saturating_add(bytes);
+            if let Some((opened_at, total)) = state.opened
+                && state.received_bytes >= total
             {
-                // etcd is done with it; what is left to wait for is ours.
-                state.held = Some(since.elapsed());
+                // etcd has closed its transaction, so there is no reason to throttle any longer.
+                state.final_duration = Some(opened_at.elapsed());
                 return;
             }
-            state.rate.as_mut().map_or(now, |rate| rate.take(bytes, now))
+            state.rate_limiter.as_mut().map_or(now, |limiter| limiter.consume(bytes, now))
         };
+
         loop {
-            let now = self.began.elapsed();
-            // Read again each time: a pause may end early.
-            let until = self.lock().brake.until().max(allowed);
-            let Some(wait) = until.checked_sub(now).filter(|wait| !wait.is_zero()) else { return };
+            let now = self.created_at.elapsed();
+            // Check the pause on every iteration, because it may end early.
+            let resume_at = self.lock().pauses.pause_end().max(rate_limit_end);
+            let Some(wait) = resume_at.checked_sub(now).filter(|wait| !wait.is_zero()) else {
+                return;
+            };
             tokio::time::sleep(wait.min(MAX_SLEEP)).await;
         }
     }
 
-    /// Does the work of the stream, unless etcd's read transaction is held too long by it.
+    /// Runs `work`, and aborts it if the stream stays open for longer than `max_hold`.
     ///
     /// # Errors
-    /// [`Error::HeldTooLong`], and those of the work.
+    /// Returns [`Error::HeldTooLong`] if the time limit is exceeded, or the error from `work`.
     pub(crate) async fn bound<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         tokio::select! {
-            // Work that is done counts, also when the time is over in the same moment.
+            // Prefer the result of `work` if it completes at the same time as the timeout.
             biased;
-            done = work => done,
-            error = self.too_long() => Err(error),
+            result = work => result,
+            error = self.wait_for_timeout() => Err(error),
         }
     }
 
-    /// Comes only when the stream is still open after the longest time.
-    async fn too_long(&self) -> Error {
-        let opened = self.lock().opened.map_or(self.began, |(since, _)| since);
-        let left = self.max_hold.saturating_sub(opened.elapsed());
-        tokio::time::sleep(left).await;
-        let (taken, total) = {
+    /// Returns an error once `max_hold` has elapsed. Never completes if the stream has ended by
+    /// then.
+    async fn wait_for_timeout(&self) -> Error {
+        let opened_at = self.lock().opened.map_or(self.created_at, |(opened_at, _)| opened_at);
+        let remaining = self.max_hold.saturating_sub(opened_at.elapsed());
+        tokio::time::sleep(remaining).await;
+
+        let (received_bytes, total) = {
             let state = self.lock();
-            (state.taken, state.opened.map_or(0, |(_, total)| total))
+            (state.received_bytes, state.opened.map_or(0, |(_, total)| total))
         };
-        if taken >= total {
+        if received_bytes >= total {
             std::future::pending::<()>().await;
         }
-        Error::HeldTooLong { limit: self.max_hold, taken, total }
+        Error::HeldTooLong { limit: self.max_hold, taken: received_bytes, total }
     }
 
     fn lock(&self) -> MutexGuard<'_, PaceState> {

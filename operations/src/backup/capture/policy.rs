@@ -1,5 +1,7 @@
-//! Decides how the members are compared before a capture: the full HashKV, which stops writes for a
-//! moment, or the hashes that etcd keeps of compactions, which cost nothing. Pure.
+//! Chooses the method for comparing the members before a snapshot, without I/O.
+//!
+//! A full HashKV briefly blocks writes, whereas the hashes that etcd caches during compaction cost
+//! nothing to read.
 
 use std::time::Duration;
 
@@ -8,72 +10,83 @@ use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::manifest::{AgreementKind, FullAgreement};
 use etcdr_schemas::units::Span;
 
-/// How the members are to be compared.
+/// The rules for choosing between a full HashKV comparison and cached compaction hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgreementPolicy {
-    /// What was asked for; `None`: as the rest says.
+    /// The method that the user requested, or `None` to choose one based on the other fields.
     pub asked: Option<AgreementKind>,
-    /// Time after the last full comparison from which on another one is made.
+    /// The minimum time between two full comparisons.
     pub full_every: Duration,
-    /// Longest time for which a member may let no write through, outside the window.
+    /// The maximum time for which a full comparison may block writes on a member, outside the
+    /// window.
     pub max_stall: Duration,
-    /// Whether it is now a time at which it may take longer.
+    /// Whether the current time is within `agreement.window`, where `max_stall` does not apply.
     pub in_window: bool,
 }
 
 impl AgreementPolicy {
-    /// That of a configuration, at a time that is in its window or not.
+    /// Creates a policy from the `agreement` settings. `in_window` specifies whether the current
+    /// time is within the configured window.
     #[must_use]
     pub const fn of(config: &AgreementConfig, in_window: bool) -> Self {
-        let (full_every, max_stall) = (config.full_every.0, config.max_stall.0);
+        let full_every = config.full_every.0;
+        let max_stall = config.max_stall.0;
         Self { asked: None, full_every, max_stall, in_window }
     }
 }
 
-/// How they are compared, and why it is not the full HashKV where that could be expected.
+/// The comparison method chosen for one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Plan {
-    pub(crate) how: AgreementKind,
+pub(crate) struct ComparisonPlan {
+    pub(crate) method: AgreementKind,
+    /// The reason why the policy did not choose a full comparison. `None` if it did, or if the user
+    /// chose the method.
     pub(crate) reason: Option<String>,
 }
 
-/// Time of the full HashKV for each GiB in use, where it was not measured yet. (Measured: 1.35 GB
-/// in use stop writes for 0.54 s.)
+/// The assumed duration of a full HashKV per GiB in use, until the cluster's own duration has been
+/// measured. In a benchmark, 1.35 GB in use blocked writes for 0.54 s.
 const STALL_PER_GIB: Duration = Duration::from_millis(400);
 const GIB: u64 = 1 << 30;
 
-/// For how long the slowest member will let no write through, from what the last comparison took.
-pub(crate) fn stall(last: Option<&FullAgreement>, in_use: u64) -> Duration {
-    let measured = last.and_then(|last| Some((last.slowest_ms?, last.db_size_in_use?)));
-    let (took, of) = match measured {
-        // A small database says nothing of a large one: fixed costs would be multiplied.
-        Some((took, of)) if of >= GIB / 16 => (u128::from(took), of),
+/// Estimates the time for which a full HashKV blocks writes on the slowest member, by scaling the
+/// duration of the last full comparison to the current database size.
+pub(crate) fn stall(last_full: Option<&FullAgreement>, bytes_in_use: u64) -> Duration {
+    let measured = last_full.and_then(|last| Some((last.slowest_ms?, last.db_size_in_use?)));
+    let (sample_millis, sample_bytes) = match measured {
+        // Do not extrapolate from a small database, because that would multiply the fixed costs.
+        Some((sample_millis, sample_bytes)) if sample_bytes >= GIB / 16 => {
+            (u128::from(sample_millis), sample_bytes)
+        }
         _ => (STALL_PER_GIB.as_millis(), GIB),
     };
-    let millis = took.saturating_mul(u128::from(in_use)) / u128::from(of);
+
+    let millis = sample_millis.saturating_mul(u128::from(bytes_in_use)) / u128::from(sample_bytes);
     Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
-/// Decides. `in_use`: bytes of the source's database that are in use.
-pub(crate) fn decide(
+/// Chooses the comparison method. `bytes_in_use` is the used size of the source member's database.
+pub(crate) fn plan_comparison(
     policy: &AgreementPolicy,
-    last: Option<&FullAgreement>,
-    in_use: u64,
+    last_full: Option<&FullAgreement>,
+    bytes_in_use: u64,
     now: DateTime<Utc>,
-) -> Plan {
-    if let Some(how) = policy.asked {
-        return Plan { how, reason: None };
+) -> ComparisonPlan {
+    if let Some(method) = policy.asked {
+        return ComparisonPlan { method, reason: None };
     }
-    let cached = |reason| Plan { how: AgreementKind::Cached, reason: Some(reason) };
-    // A date in the future is no age: then it is due.
-    let age = last.and_then(|last| (now - last.at).to_std().ok());
-    // Members that were found to differ are compared in full until they no longer do.
-    let differ = last.is_some_and(|last| last.dissent);
-    if let Some(age) = age.filter(|age| *age < policy.full_every && !differ) {
+
+    let cached = |reason| ComparisonPlan { method: AgreementKind::Cached, reason: Some(reason) };
+    // If the last comparison is dated in the future, its age is unknown and a new one is due.
+    let age = last_full.and_then(|last| (now - last.at).to_std().ok());
+    // After a mismatch, keep running full comparisons until the members match again.
+    let had_mismatch = last_full.is_some_and(|last| last.dissent);
+    if let Some(age) = age.filter(|age| *age < policy.full_every && !had_mismatch) {
         let age = Span(Duration::from_secs(age.as_secs()));
         return cached(format!("the last full comparison was only {age} ago"));
     }
-    let stall = stall(last, in_use);
+
+    let stall = stall(last_full, bytes_in_use);
     if stall > policy.max_stall && !policy.in_window {
         return cached(format!(
             "a full comparison would block writes for about {} ms, which exceeds \
@@ -82,7 +95,8 @@ pub(crate) fn decide(
             Span(policy.max_stall),
         ));
     }
-    Plan { how: AgreementKind::Full, reason: None }
+
+    ComparisonPlan { method: AgreementKind::Full, reason: None }
 }
 
 #[cfg(test)]
@@ -95,42 +109,55 @@ mod tests {
         AgreementPolicy { asked, ..AgreementPolicy::of(&AgreementConfig::default(), in_window) }
     }
 
-    fn last(hours: i64, slowest_ms: u64, in_use: u64, dissent: bool) -> FullAgreement {
-        let at = DateTime::UNIX_EPOCH - TimeDelta::hours(hours);
+    fn last_full(hours_ago: i64, slowest_ms: u64, in_use: u64, dissent: bool) -> FullAgreement {
+        let at = DateTime::UNIX_EPOCH - TimeDelta::hours(hours_ago);
         let snapshot = etcdr_schemas::SnapshotId::new(at, etcdr_schemas::Revision(1), 1);
-        let (slowest_ms, db_size_in_use) = (Some(slowest_ms), Some(in_use));
-        FullAgreement { snapshot, at, slowest_ms, db_size_in_use, dissent }
+        FullAgreement {
+            snapshot,
+            at,
+            slowest_ms: Some(slowest_ms),
+            db_size_in_use: Some(in_use),
+            dissent,
+        }
     }
 
     #[test]
-    fn the_full_hash_is_rare_and_never_dear_outside_the_window() {
+    fn full_comparison_runs_only_when_due_and_within_the_stall_limit() {
         use AgreementKind::{Cached, Full, None as Nothing};
         const MIB: u64 = 1 << 20;
         let table = [
-            // Asked, in the window, last one, bytes in use, expected.
+            // Requested method, in window, last full comparison, bytes in use, expected method.
             (None, false, None, 10 * MIB, Full),
             (None, false, None, 511 * MIB, Full),
-            (None, false, None, 600 * MIB, Cached), // some 230 ms
+            (None, false, None, 600 * MIB, Cached), // about 230 ms
             (None, true, None, 8 * GIB, Full),
-            (None, false, Some(last(1, 10, 100 * MIB, false)), 100 * MIB, Cached),
-            (None, true, Some(last(1, 10, 100 * MIB, false)), 100 * MIB, Cached),
-            (None, false, Some(last(25, 10, 100 * MIB, false)), 100 * MIB, Full),
-            (None, false, Some(last(25, 90, 100 * MIB, false)), 300 * MIB, Cached), // slow disk
-            (None, false, Some(last(25, 90, GIB, false)), 2 * GIB, Full),           // fast machine
-            (None, false, Some(last(25, 50, MIB, false)), 100 * MIB, Full), // too small to tell
-            (None, false, Some(last(1, 10, 100 * MIB, true)), 100 * MIB, Full), // they differ
-            (None, false, Some(last(1, 900, GIB, true)), GIB, Cached),
-            (None, false, Some(last(-5, 10, 100 * MIB, false)), 100 * MIB, Full), // the future
-            (Some(Full), false, Some(last(1, 9000, GIB, false)), 8 * GIB, Full),
+            (None, false, Some(last_full(1, 10, 100 * MIB, false)), 100 * MIB, Cached),
+            (None, true, Some(last_full(1, 10, 100 * MIB, false)), 100 * MIB, Cached),
+            (None, false, Some(last_full(25, 10, 100 * MIB, false)), 100 * MIB, Full),
+            // A slow disk, a fast host, and a sample that is too small to extrapolate from.
+            (None, false, Some(last_full(25, 90, 100 * MIB, false)), 300 * MIB, Cached),
+            (None, false, Some(last_full(25, 90, GIB, false)), 2 * GIB, Full),
+            (None, false, Some(last_full(25, 50, MIB, false)), 100 * MIB, Full),
+            // The last comparison found a mismatch.
+            (None, false, Some(last_full(1, 10, 100 * MIB, true)), 100 * MIB, Full),
+            (None, false, Some(last_full(1, 900, GIB, true)), GIB, Cached),
+            // The last comparison is dated in the future.
+            (None, false, Some(last_full(-5, 10, 100 * MIB, false)), 100 * MIB, Full),
+            // The user requested a method.
+            (Some(Full), false, Some(last_full(1, 9000, GIB, false)), 8 * GIB, Full),
             (Some(Cached), true, None, MIB, Cached),
             (Some(Nothing), true, None, MIB, Nothing),
         ];
-        for (asked, in_window, last, in_use, expected) in table {
-            let policy = policy(asked, in_window);
-            let plan = decide(&policy, last.as_ref(), in_use, DateTime::UNIX_EPOCH);
-            assert_eq!(plan.how, expected, "{asked:?} {in_window} {last:?} {in_use} {plan:?}");
-            let explained = asked.is_some() || plan.how == Full || plan.reason.is_some();
-            assert!(explained, "{plan:?}");
+
+        for (requested, in_window, last, in_use, expected) in table {
+            let policy = policy(requested, in_window);
+            let plan = plan_comparison(&policy, last.as_ref(), in_use, DateTime::UNIX_EPOCH);
+            assert_eq!(
+                plan.method, expected,
+                "{requested:?} {in_window} {last:?} {in_use} {plan:?}"
+            );
+            let is_explained = requested.is_some() || plan.method == Full || plan.reason.is_some();
+            assert!(is_explained, "{plan:?}");
         }
     }
 }

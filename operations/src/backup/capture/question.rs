@@ -1,5 +1,7 @@
-//! Questions to etcd besides the snapshot stream. Their answers make a snapshot better, and none of
-//! them is needed to take it: each has a short deadline, and one that fails is recorded.
+//! Runs the optional etcd queries that accompany a snapshot.
+//!
+//! The results add information to the manifest, but a snapshot does not depend on them. Each query
+//! has a short timeout, and failures are recorded.
 
 use std::time::Duration;
 
@@ -7,31 +9,31 @@ use etcdr_node::Error as NodeError;
 use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::UnaskedQuestion;
 
-/// Longest wait for one answer. The questions of one kind are asked at once, so that all of them
-/// together delay a snapshot by a few seconds at most.
+/// The timeout for one optional query. Queries of the same kind run concurrently, so together they
+/// delay a snapshot by a few seconds at most.
 pub const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What is asked.
+/// An optional etcd query that accompanies a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
-    /// The source's account of itself.
+    /// The status of the source member.
     Status,
-    /// The members of the cluster.
+    /// The list of cluster members.
     Members,
-    /// The alarms that are raised.
+    /// The list of active alarms.
     Alarms,
-    /// The revision that the cluster has reached.
+    /// A linearizable read of the cluster's current revision.
     LinearizableRead,
-    /// Another member's account of itself.
+    /// The status of a member other than the source.
     MemberStatus(MemberId),
-    /// Up to where history is dropped.
+    /// The revision up to which the source member has been compacted.
     CompactRevision,
-    /// A member's hash of its rows.
+    /// The HashKV of a member.
     HashKv(MemberId),
 }
 
 impl Question {
-    /// As the manifest names it.
+    /// Returns the code that identifies this query in a manifest.
     const fn code(self) -> &'static str {
         match self {
             Self::Status => "status",
@@ -44,6 +46,7 @@ impl Question {
         }
     }
 
+    /// Returns the member that this query targets, if the query names one.
     const fn member(self) -> Option<MemberId> {
         match self {
             Self::MemberStatus(member) | Self::HashKv(member) => Some(member),
@@ -51,8 +54,8 @@ impl Question {
         }
     }
 
-    /// What is not known without an answer.
-    fn unknown(self) -> String {
+    /// Returns the message that describes a failure of this query.
+    fn failure_summary(self) -> String {
         match self {
             Self::Status => "cannot get the member's status".to_owned(),
             Self::Members => "cannot list the cluster members".to_owned(),
@@ -67,21 +70,24 @@ impl Question {
     }
 }
 
-/// A question without an answer.
+/// An optional etcd query that failed or timed out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoAnswer {
+    /// The query that failed.
     pub(crate) question: Question,
+    /// The error message.
     pub(crate) reason: String,
-    /// Whether etcd answered, and the answer was that it will not: another try would be of no use.
-    pub(crate) refused: bool,
+    /// Whether etcd rejected the request, in which case a retry would not help.
+    pub(crate) is_rejected: bool,
 }
 
 impl NoAnswer {
+    /// Creates a failure that is not a rejection by etcd.
     pub(crate) fn new(question: Question, reason: impl Into<String>) -> Self {
-        Self { question, reason: reason.into(), refused: false }
+        Self { question, reason: reason.into(), is_rejected: false }
     }
 
-    /// The member that did not answer for its status.
+    /// Returns the ID of the unreachable member if this failure is from a member status query.
     pub(crate) fn silent_member(&self) -> Option<MemberId> {
         match self.question {
             Question::MemberStatus(member) => Some(member),
@@ -89,55 +95,55 @@ impl NoAnswer {
         }
     }
 
-    /// For the manifest.
-    pub(crate) fn record(&self) -> UnaskedQuestion {
-        let reason = self.reason.chars().take(MAX_REASON).collect();
+    /// Converts this failure to an entry of the manifest's `unasked` list.
+    pub(crate) fn to_manifest_entry(&self) -> UnaskedQuestion {
+        let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
         let question = self.question.code().to_owned();
         UnaskedQuestion { question, member_id: self.question.member(), reason }
     }
 
-    /// For people.
+    /// Formats this failure as a message for the user.
     pub(crate) fn sentence(&self) -> String {
-        format!("{}: {}", self.question.unknown(), self.reason)
+        format!("{}: {}", self.question.failure_summary(), self.reason)
     }
 }
 
-/// Most characters of a reason that are recorded.
-const MAX_REASON: usize = 500;
+/// The maximum length of a failure reason in a manifest, in characters.
+const MAX_REASON_CHARS: usize = 500;
 
-/// Asks one question and waits for the answer no longer than [`PATIENCE`].
+/// Awaits `request` for at most [`PATIENCE`], and attributes any failure to `query`.
 pub(crate) async fn ask<T>(
-    question: Question,
-    answer: impl Future<Output = Result<T, NodeError>>,
+    query: Question,
+    request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NoAnswer> {
-    ask_for(question, PATIENCE, answer).await
+    run_query_with_timeout(query, PATIENCE, request).await
 }
 
-/// Asks one question that may take longer.
-pub(crate) async fn ask_for<T>(
-    question: Question,
-    patience: Duration,
-    answer: impl Future<Output = Result<T, NodeError>>,
+/// Awaits `request` for at most `timeout`, and attributes any failure to `query`.
+pub(crate) async fn run_query_with_timeout<T>(
+    query: Question,
+    timeout: Duration,
+    request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NoAnswer> {
-    match tokio::time::timeout(patience, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
+    match tokio::time::timeout(timeout, request).await {
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => {
-            let refused = is_refusal(&error);
-            Err(NoAnswer { question, reason: error.to_string(), refused })
+            let is_rejected = is_rejection(&error);
+            Err(NoAnswer { question: query, reason: error.to_string(), is_rejected })
         }
         Err(_) => {
-            let reason = format!("timed out after {} s", patience.as_secs_f32());
-            Err(NoAnswer { question, reason, refused: false })
+            let reason = format!("timed out after {} s", timeout.as_secs_f32());
+            Err(NoAnswer { question: query, reason, is_rejected: false })
         }
     }
 }
 
-/// Whether etcd, or a proxy before it, answered that it will not answer.
-fn is_refusal(error: &NodeError) -> bool {
+/// Returns `true` if etcd, or a proxy in front of it, responded and rejected the request.
+fn is_rejection(error: &NodeError) -> bool {
     match error {
         NodeError::Unauthenticated { .. } | NodeError::Denied { .. } => true,
         NodeError::Rpc { .. } | NodeError::InvalidReply { .. } => true,
-        // A learner says so with the code of an outage.
+        // A learner rejects requests with the same status code as an unavailable server.
         NodeError::Unavailable { message, .. } => message.contains("learner"),
         _ => false,
     }

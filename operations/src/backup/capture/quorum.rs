@@ -1,48 +1,49 @@
-//! Decides whether a cluster has quorum, from what its members say. Pure.
+//! Determines whether a cluster has quorum from its members' responses, without I/O.
 
 use etcdr_schemas::Quorum;
 
-/// What became of a linearizable read, which needs quorum.
+/// The outcome of a linearizable read, which succeeds only with quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Read {
-    /// It was answered.
+    /// The read succeeded.
     Answered,
-    /// There was no answer in time, or etcd could not answer.
+    /// The read timed out, or etcd was unable to serve it.
     Failed,
-    /// It was not asked, or refused for a reason that has nothing to do with quorum.
+    /// The read was not attempted, or was rejected for a reason unrelated to quorum.
     NotAsked,
 }
 
-/// What is known of a cluster's voting members.
+/// A summary of the responses from a cluster's voting members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Voices {
-    /// Voting members; 0 when they are not known.
+    /// The number of voting members, or 0 if the member list is unknown.
     pub voters: usize,
-    /// Those of them that answer.
+    /// The number of voting members that responded.
     pub answering: usize,
-    /// Whether one of those that answer knows a leader; `None` when none said.
+    /// Whether any responding member reports a leader, or `None` if no member reported its status.
     pub leader: Option<bool>,
 }
 
-/// Whether there is quorum; `None` when nothing speaks for or against it.
+/// Returns the cluster's quorum status, or `None` if there is no evidence either way.
 ///
-/// A leader that has lost its quorum steps down within an election timeout, and its followers
-/// forget it. So a member that knows a leader is a sign of quorum, unless a read fails at the same
-/// time and too few members answer.
+/// A leader that loses quorum steps down within an election timeout, and its followers then report
+/// no leader. A member that reports a leader is therefore evidence of quorum, unless the read
+/// failed and no majority of the voters responded.
 #[must_use]
-pub fn judge(read: Read, voices: Voices) -> Option<Quorum> {
-    let Voices { voters, answering, leader } = voices;
-    let most = answering.saturating_mul(2) > voters;
+pub fn judge(read: Read, responses: Voices) -> Option<Quorum> {
+    let Voices { voters, answering, leader } = responses;
+    let has_majority = answering.saturating_mul(2) > voters;
     let held = match (read, leader) {
         (Read::Answered, _) => true,
         (_, Some(false)) => false,
         (Read::NotAsked, Some(true)) => true,
-        (Read::Failed, Some(true)) => voters == 0 || most,
-        (Read::Failed, None) if voters > 0 && !most => false,
+        (Read::Failed, Some(true)) => voters == 0 || has_majority,
+        (Read::Failed, None) if voters > 0 && !has_majority => false,
         (Read::Failed | Read::NotAsked, None) => return None,
     };
-    let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    Some(Quorum { held, answering: count(answering), voters: count(voters) })
+
+    let to_u64 = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
+    Some(Quorum { held, answering: to_u64(answering), voters: to_u64(voters) })
 }
 
 #[cfg(test)]
@@ -50,25 +51,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quorum_is_judged_by_reads_leaders_and_voices() {
+    fn quorum_is_derived_from_read_outcome_leader_and_responding_voters() {
         use Read::{Answered, Failed, NotAsked};
         let table = [
             // Read, voters, answering, leader, expected.
-            (Answered, 3, 1, Some(true), Some(true)), // the others cannot be reached from here
+            (Answered, 3, 1, Some(true), Some(true)), // this host cannot reach the others
             (Answered, 0, 0, None, Some(true)),
-            (Failed, 3, 1, Some(false), Some(false)), // two of three are down
-            (Failed, 3, 1, Some(true), Some(false)),  // just now: it has not noticed yet
-            (Failed, 3, 2, Some(true), Some(true)),   // the member that read is starved
-            (Failed, 3, 3, Some(false), Some(false)), // they do not reach one another
-            (Failed, 1, 1, Some(true), Some(true)),   // a single one, and starved
-            (Failed, 0, 1, Some(true), Some(true)),   // members are not known
+            (Failed, 3, 1, Some(false), Some(false)), // two of three members are down
+            (Failed, 3, 1, Some(true), Some(false)),  // the member has not noticed the loss yet
+            (Failed, 3, 2, Some(true), Some(true)),   // the queried member is overloaded
+            (Failed, 3, 3, Some(false), Some(false)), // the members cannot reach each other
+            (Failed, 1, 1, Some(true), Some(true)),   // the only member is overloaded
+            (Failed, 0, 1, Some(true), Some(true)),   // the member list is unknown
             (Failed, 3, 0, None, Some(false)),
             (Failed, 0, 0, None, None),
             (NotAsked, 3, 1, Some(true), Some(true)),
-            (NotAsked, 0, 1, Some(true), Some(true)), // a learner is asked
+            (NotAsked, 0, 1, Some(true), Some(true)), // the queried member is a learner
             (NotAsked, 0, 1, Some(false), Some(false)),
             (NotAsked, 3, 0, None, None),
         ];
+
         for (read, voters, answering, leader, expected) in table {
             let quorum = judge(read, Voices { voters, answering, leader });
             let held = quorum.map(|quorum| quorum.held);

@@ -1,4 +1,4 @@
-//! Chooses the member that is asked for the snapshot.
+//! Chooses the source member, from which a snapshot is taken.
 
 use std::time::Duration;
 
@@ -10,105 +10,122 @@ use futures_util::stream::FuturesUnordered;
 use super::question::{NoAnswer, Question, ask};
 use crate::Error;
 
-/// Longest wait for the other endpoints when one has answered: one that is down must not hold up
-/// the backup.
-const OTHERS: Duration = Duration::from_secs(1);
+/// The time to wait for the remaining endpoints after the first one has connected, so that an
+/// endpoint that is down does not delay the backup.
+const REMAINING_ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member that a connection stands to, and what it said of itself.
+/// A connection to the member from which a snapshot is taken.
 pub(crate) struct Source {
     pub(crate) client: Client,
     pub(crate) options: ConnectOptions,
+    /// The member's status, or the reason why the status query failed.
     pub(crate) status: Result<Status, NoAnswer>,
 }
 
 impl Source {
-    /// Its status, where it gave one.
+    /// Returns the member's status, or `None` if the status query failed.
     pub(crate) fn status(&self) -> Option<&Status> {
         self.status.as_ref().ok()
     }
 
-    /// Its id, where it is known.
+    /// Returns the member's ID, or `None` if the status query failed.
     pub(crate) fn member(&self) -> Option<MemberId> {
         self.status().map(|status| status.member_id)
     }
 
-    /// Whether it knows a leader, where it said so.
-    pub(crate) fn knows_leader(&self) -> Option<bool> {
+    /// Returns whether the member reports a leader, or `None` if the status query failed.
+    pub(crate) fn has_leader(&self) -> Option<bool> {
         self.status().map(|status| status.leader.is_some())
     }
 
-    /// Opens the snapshot stream. A member that has answered no question is not waited for as long
-    /// as one that is at work.
+    /// Opens the snapshot stream. If the member has not responded to any query (`is_unresponsive`),
+    /// the request is also limited by the command timeout.
     pub(crate) async fn open(
         &self,
-        silent: bool,
+        is_unresponsive: bool,
         stall_timeout: Duration,
     ) -> Result<SnapshotStream, Error> {
-        let opening = self.client.snapshot(stall_timeout);
-        if !silent {
-            return Ok(opening.await?);
+        let request = self.client.snapshot(stall_timeout);
+        if !is_unresponsive {
+            return Ok(request.await?);
         }
-        let after = self.options.command_timeout;
+
+        let timeout = self.options.command_timeout;
         let endpoint = self.client.endpoint().to_owned();
-        let late = |_| NodeError::Timeout { endpoint, call: "Snapshot", after };
-        Ok(tokio::time::timeout(after, opening).await.map_err(late)??)
+        let timeout_error = |_| NodeError::Timeout { endpoint, call: "Snapshot", after: timeout };
+        Ok(tokio::time::timeout(timeout, request).await.map_err(timeout_error)??)
     }
 }
 
-/// Asks every endpoint for its status and picks the member to save from.
+/// Queries the status of every endpoint, and returns the best member to take a snapshot from.
 ///
 /// # Errors
-/// The error of the first endpoint when none can be connected to.
+/// Returns the error of the first endpoint if no connection succeeds.
 pub(crate) async fn choose(endpoints: Vec<ConnectOptions>, max_lag: u64) -> Result<Source, Error> {
-    let numbered = endpoints.into_iter().enumerate();
-    let mut asked: FuturesUnordered<_> = numbered
-        .map(|(number, options)| async move {
+    let indexed_endpoints = endpoints.into_iter().enumerate();
+    let mut pending: FuturesUnordered<_> = indexed_endpoints
+        .map(|(index, options)| async move {
             match connect(options).await {
-                Ok(source) => Ok((number, source)),
-                Err(error) => Err((number, error)),
+                Ok(source) => Ok((index, source)),
+                Err(error) => Err((index, error)),
             }
         })
         .collect();
-    let (mut answered, mut errors) = (Vec::new(), Vec::new());
-    while answered.is_empty() {
-        match asked.next().await {
-            Some(Ok(source)) => answered.push(source),
+
+    let mut candidates = Vec::new();
+    let mut errors = Vec::new();
+    while candidates.is_empty() {
+        match pending.next().await {
+            Some(Ok(source)) => candidates.push(source),
             Some(Err(error)) => errors.push(error),
             None => break,
         }
     }
-    // Those that are there are there at once; one that hangs gets a moment.
-    let rest = async {
-        while let Some(result) = asked.next().await {
-            answered.extend(result.ok());
+
+    // Healthy endpoints respond at about the same time, so wait only briefly for the rest.
+    let collect_remaining = async {
+        while let Some(result) = pending.next().await {
+            candidates.extend(result.ok());
         }
     };
-    let _ = tokio::time::timeout(OTHERS, rest).await;
-    errors.sort_by_key(|(number, _)| *number);
+    let _ = tokio::time::timeout(REMAINING_ENDPOINTS_TIMEOUT, collect_remaining).await;
+
+    errors.sort_by_key(|(index, _)| *index);
     let first_error = errors.into_iter().next().map(|(_, error)| Error::Node(error));
+
     let revision = |source: &Source| source.status().map(|status| status.revision.0);
-    let newest = answered.iter().filter_map(|(_, source)| revision(source)).max().unwrap_or(0);
-    answered
+    let highest_revision =
+        candidates.iter().filter_map(|(_, source)| revision(source)).max().unwrap_or(0);
+    candidates
         .into_iter()
-        // The order in which endpoints were given decides between equals.
-        .min_by_key(|(number, source)| (reluctance(source.status(), newest, max_lag), *number))
+        // Ties are broken by the order in which the endpoints were given.
+        .min_by_key(|(index, source)| {
+            (preference_key(source.status(), highest_revision, max_lag), *index)
+        })
         .map(|(_, source)| source)
         .ok_or_else(|| first_error.unwrap_or(Error::NoEndpoint))
 }
 
+/// Connects to an endpoint and queries its status. Only a failed connection is an error.
 async fn connect(options: ConnectOptions) -> Result<Source, etcdr_node::Error> {
     let client = Client::connect(&options).await?;
     let status = ask(Question::Status, client.status()).await;
     Ok(Source { client, options, status })
 }
 
-/// Smaller is better: one that says how it is, a voter before a learner, which may be far behind,
-/// one that knows the leader before one that is cut off, a healthy one before one with errors, one
-/// that is as new as the others before one that is behind, a follower before the leader, which has
-/// enough to do.
-fn reluctance(status: Option<&Status>, newest: i64, max_lag: u64) -> [bool; 6] {
+/// Returns a sort key by which the best source member comes first.
+///
+/// In order of importance, the preferred member:
+///
+/// 1. reported its status;
+/// 2. is a voter, because a learner may be far behind;
+/// 3. has a leader, and so is not partitioned;
+/// 4. reports no errors;
+/// 5. is at most `max_lag` revisions behind `highest_revision`;
+/// 6. is a follower, because the leader is busier.
+fn preference_key(status: Option<&Status>, highest_revision: i64, max_lag: u64) -> [bool; 6] {
     let Some(status) = status else { return [true; 6] };
-    let lag = u64::try_from(newest.saturating_sub(status.revision.0)).unwrap_or(0);
+    let lag = u64::try_from(highest_revision.saturating_sub(status.revision.0)).unwrap_or(0);
     [
         false,
         status.learner,
@@ -125,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    fn member(revision: i64, leads: bool) -> Status {
+    fn member_status(revision: i64, is_leader: bool) -> Status {
         Status {
             cluster_id: ClusterId(1),
             member_id: MemberId(1),
@@ -133,7 +150,7 @@ mod tests {
             raft_term: Term(1),
             raft_index: RaftIndex(1),
             raft_applied_index: RaftIndex(1),
-            leader: Some(MemberId(if leads { 1 } else { 2 })),
+            leader: Some(MemberId(if is_leader { 1 } else { 2 })),
             learner: false,
             version: String::new(),
             storage_version: None,
@@ -144,11 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_behind_is_chosen_last() {
-        let (leader, behind) = (member(2000, true), member(900, false));
-        let of = |member, max_lag| reluctance(Some(member), 2000, max_lag);
-        let order = |max_lag| of(&behind, max_lag) < of(&leader, max_lag);
-        assert!(order(1100), "as far behind as it may be: the follower");
-        assert!(!order(1099), "further: the leader");
+    fn lagging_follower_is_chosen_after_the_leader() {
+        let leader = member_status(2000, true);
+        let follower = member_status(900, false);
+        let key = |status, max_lag| preference_key(Some(status), 2000, max_lag);
+        let prefers_follower = |max_lag| key(&follower, max_lag) < key(&leader, max_lag);
+
+        assert!(prefers_follower(1100), "as far behind as it may be: the follower");
+        assert!(!prefers_follower(1099), "further: the leader");
     }
 }

@@ -11,26 +11,30 @@ use super::source::Source;
 /// The last minor version of etcd 3 that can serve the v2 API.
 const LAST_MINOR_WITH_V2: u16 = 5;
 /// The v2 API's error code for a request without credentials when v2 authentication is enabled.
-const UNAUTHORIZED: u64 = 110;
+const UNAUTHORIZED_CODE: u64 = 110;
 
-/// Returns whether the member serves the v2 API and has keys in it. A failed request counts as
-/// "no": most members do not serve that API, and a gRPC proxy cannot.
+/// Returns `true` if the member serves the v2 API and has keys in it. A failed request yields
+/// `false`, because most members do not serve that API and a gRPC proxy cannot.
 pub(super) async fn has_v2_keys(source: &Source) -> bool {
     let version = source.status().and_then(|status| status.version.parse::<EtcdVersion>().ok());
     if version.is_none_or(|version| version.minor > LAST_MINOR_WITH_V2) {
         return false;
     }
+
     let response = tokio::time::timeout(PATIENCE, read_v2_root(&source.options)).await;
-    matches!(response, Ok(Ok(body)) if shows_keys(&body))
+    matches!(response, Ok(Ok(body)) if indicates_v2_usage(&body))
 }
 
+/// Returns `true` if the response for the v2 root directory lists keys or demands authentication.
+///
 /// v2 authentication needs a root user that was created through the v2 API, so that API is in use.
-fn shows_keys(body: &[u8]) -> bool {
+fn indicates_v2_usage(body: &[u8]) -> bool {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     response.pointer("/node/nodes/0").is_some()
-        || response.get("errorCode").and_then(Value::as_u64) == Some(UNAUTHORIZED)
+        || response.get("errorCode").and_then(Value::as_u64) == Some(UNAUTHORIZED_CODE)
 }
 
+/// Returns the warning that snapshots do not include v2 keys.
 pub(super) fn warning() -> Notice {
     NoticeKind::EtcdV2Keys.with(
         "the cluster has keys in etcd's v2 store, which snapshots do not include. Back up these \
@@ -48,14 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_response_of_a_v2_store_in_use_counts() {
+    fn v2_usage_is_detected_from_keys_or_an_authentication_error() {
         for (body, expected) in [
             (r#"{"action":"get","node":{"dir":true,"nodes":[{"key":"/a","dir":true}]}}"#, true),
             (r#"{"errorCode":110,"message":"The request requires user authentication"}"#, true),
             (r#"{"action":"get","node":{"dir":true}}"#, false),
             ("404 page not found", false),
         ] {
-            assert_eq!(shows_keys(body.as_bytes()), expected, "{body}");
+            assert_eq!(indicates_v2_usage(body.as_bytes()), expected, "{body}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Decides when a host needs a snapshot of its own, because no retained one has its current files.
+//! Decides when a host needs an extra snapshot because no retained snapshot has its current files.
 //!
-//! Agents cannot decrypt, so they compare the fingerprint in the snapshot manifests. That needs no
-//! local state, and a restart causes no snapshot.
+//! Agents cannot decrypt host files, so they compare the fingerprints in the snapshot manifests.
+//! This needs no local state, so restarting an agent does not trigger a snapshot.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -15,37 +15,41 @@ use tokio::time::Instant;
 use super::collect;
 use crate::Error;
 
-/// Only this many of the newest snapshots count, so that a recovery finds every host's files soon.
+/// The number of recent snapshots to search. Older ones are ignored, so that a recovery finds every
+/// host's files quickly.
 const MAX_SEARCHED_SNAPSHOTS: usize = 100;
-/// How long a snapshot that was found counts as long as its manifest exists.
+/// The time after which the search is repeated, even if the matching snapshot still exists.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// Each snapshot in this period doubles the pause before the next one.
 const BACKOFF_WINDOW: Duration = Duration::from_secs(24 * 3600);
+/// The maximum pause between two attempts.
 const MAX_PAUSE: Duration = Duration::from_secs(6 * 3600);
+/// The maximum number of times that the pause is doubled.
 const MAX_DOUBLINGS: usize = 16;
 
-/// What an agent knows about the snapshots of its host's files.
+/// Tracks whether a recent snapshot contains the current files of an agent's host.
 #[derive(Debug, Default)]
 pub struct Coverage {
-    found: Option<Found>,
+    covering: Option<CoveringSnapshot>,
     backoff: Backoff,
+    /// Whether a snapshot was requested and no search has checked its outcome yet.
     is_attempt_unconfirmed: bool,
 }
 
-/// A snapshot that has the files.
+/// A snapshot that contains the host files with the given fingerprint.
 #[derive(Debug, Clone, Copy)]
-struct Found {
+struct CoveringSnapshot {
     id: SnapshotId,
     fingerprint: Sha256Digest,
-    at: Instant,
+    found_at: Instant,
 }
 
 impl Coverage {
-    /// Returns whether the caller should take a snapshot now, and counts that as an attempt.
-    /// Attempts are at least `min_pause` apart.
+    /// Returns `true` if the caller should take a snapshot now, and records the attempt. Attempts
+    /// are at least `min_pause` apart.
     ///
     /// # Errors
-    /// When the repository cannot be read. No snapshot is due then.
+    /// Fails if the repository cannot be read. No snapshot should be taken in that case.
     pub async fn claim_snapshot(
         &mut self,
         repository: &Repository,
@@ -60,35 +64,38 @@ impl Coverage {
         let fingerprint = collected.fingerprint();
 
         let now = Instant::now();
-        let unchanged = self.found.filter(|found| found.fingerprint == fingerprint);
-        if let Some(found) = unchanged
-            && now - found.at < SEARCH_INTERVAL
-            && repository.has_manifest(cluster, &found.id).await?
+        let unchanged = self.covering.filter(|covering| covering.fingerprint == fingerprint);
+        if let Some(covering) = unchanged
+            && now - covering.found_at < SEARCH_INTERVAL
+            && repository.has_manifest(cluster, &covering.id).await?
         {
             return Ok(false);
         }
-        // The last snapshot did its job, so a prune that deletes it is no reason to back off.
+
+        // The last attempt succeeded. If a prune has deleted that snapshot, do not back off.
         if unchanged.is_some() {
-            self.backoff.forgive_all_but_last();
+            self.backoff.keep_only_last_attempt();
         }
-        // A search reads many manifests. During a pause it runs once, to find the last attempt.
-        let is_allowed = self.backoff.allows(now, min_pause);
+
+        // A search reads many manifests, so during a pause it runs only once, to check the last
+        // attempt.
+        let is_allowed = self.backoff.allows_attempt(now, min_pause);
         if !is_allowed && !self.is_attempt_unconfirmed {
             return Ok(false);
         }
 
         let id = find_snapshot(repository, cluster, fingerprint).await?;
-        self.found = id.map(|id| Found { id, fingerprint, at: now });
+        self.covering = id.map(|id| CoveringSnapshot { id, fingerprint, found_at: now });
         let is_due = is_allowed && id.is_none();
         if is_due {
-            self.backoff.record(now);
+            self.backoff.record_attempt(now);
         }
         self.is_attempt_unconfirmed = is_due;
         Ok(is_due)
     }
 }
 
-/// Returns the newest snapshot with an intact archive of these files.
+/// Returns the newest snapshot that has an intact host file archive with this fingerprint.
 async fn find_snapshot(
     repository: &Repository,
     cluster: &ClusterName,
@@ -114,29 +121,30 @@ async fn find_snapshot(
     Ok(None)
 }
 
-/// Limits the snapshots for files that change constantly or cannot be saved.
+/// An exponential backoff that limits extra snapshots when files change constantly or cannot be
+/// saved.
 #[derive(Debug, Default)]
 struct Backoff {
-    /// The oldest first.
+    /// The times of recent attempts, oldest first.
     attempts: VecDeque<Instant>,
 }
 
 impl Backoff {
-    fn allows(&self, now: Instant, min_pause: Duration) -> bool {
+    fn allows_attempt(&self, now: Instant, min_pause: Duration) -> bool {
         let Some(last) = self.attempts.back() else { return true };
-        let recent = self.attempts.iter().filter(|at| now - **at < BACKOFF_WINDOW).count();
+        let recent = self.attempts.iter().filter(|time| now - **time < BACKOFF_WINDOW).count();
         let pause = min_pause.saturating_mul(1 << recent.saturating_sub(1)).min(MAX_PAUSE);
         now - *last >= pause
     }
 
-    fn record(&mut self, now: Instant) {
+    fn record_attempt(&mut self, now: Instant) {
         if self.attempts.len() > MAX_DOUBLINGS {
             self.attempts.pop_front();
         }
         self.attempts.push_back(now);
     }
 
-    fn forgive_all_but_last(&mut self) {
+    fn keep_only_last_attempt(&mut self) {
         self.attempts.drain(..self.attempts.len().saturating_sub(1));
     }
 }
@@ -148,17 +156,17 @@ mod tests {
     const MIN_PAUSE: Duration = Duration::from_secs(120);
 
     /// Returns the minutes at which a snapshot is allowed if one is always needed.
-    fn attempts(minutes: u64, is_pruned: bool) -> Vec<u64> {
+    fn attempt_minutes(minutes: u64, is_pruned: bool) -> Vec<u64> {
         let start = Instant::now();
         let mut backoff = Backoff::default();
         let mut allowed = Vec::new();
         for minute in 0..minutes {
             let now = start + Duration::from_secs(minute * 60);
             if is_pruned {
-                backoff.forgive_all_but_last();
+                backoff.keep_only_last_attempt();
             }
-            if backoff.allows(now, MIN_PAUSE) {
-                backoff.record(now);
+            if backoff.allows_attempt(now, MIN_PAUSE) {
+                backoff.record_attempt(now);
                 allowed.push(minute);
             }
         }
@@ -166,15 +174,15 @@ mod tests {
     }
 
     #[test]
-    fn files_that_never_stay_saved_cause_few_snapshots() {
-        assert_eq!(attempts(60, false), [0, 2, 6, 14, 30]);
+    fn repeated_failures_back_off_exponentially() {
+        assert_eq!(attempt_minutes(60, false), [0, 2, 6, 14, 30]);
 
-        let month = attempts(30 * 1440, false);
+        let month = attempt_minutes(30 * 1440, false);
         assert!((4 * 30..=10 * 30).contains(&month.len()), "{}", month.len());
     }
 
     #[test]
     fn pruned_files_are_saved_again_after_the_shortest_pause() {
-        assert_eq!(attempts(9, true), [0, 2, 4, 6, 8]);
+        assert_eq!(attempt_minutes(9, true), [0, 2, 4, 6, 8]);
     }
 }

@@ -1,112 +1,125 @@
-//! Decides how long to wait. Pure: times are counted from the beginning of the capture and are
-//! arguments.
+//! Computes the delays for a snapshot stream, without I/O.
+//!
+//! All times are passed as arguments, and are measured from the start of the save.
 
 use std::time::Duration;
 
 use etcdr_schemas::config::BackOff;
 
-/// Time that may be made up for after a wait that was too long.
-const BURST: Duration = Duration::from_millis(100);
+/// The maximum amount of unused time that the stream may catch up on after a delay.
+const MAX_BURST: Duration = Duration::from_millis(100);
 
-/// So many bytes a second: in any time `t`, at most `rate * (t + 0.1 s)` and one piece.
+/// A limit on bytes per second. In any period `t`, it admits at most `rate * (t + 0.1 s)` bytes
+/// plus one chunk.
 #[derive(Debug, Clone)]
-pub(super) struct Rate {
+pub(super) struct RateLimiter {
     bytes_per_second: u64,
-    /// When what was taken so far has been paid for.
-    paid: Duration,
+    /// The time at which the bytes consumed so far are within the limit.
+    next_read_at: Duration,
 }
 
-impl Rate {
+impl RateLimiter {
     pub(super) fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.max(1), paid: Duration::ZERO }
+        Self { bytes_per_second: bytes_per_second.max(1), next_read_at: Duration::ZERO }
     }
 
-    /// Counts bytes that were taken and says when the next may be.
-    pub(super) fn take(&mut self, bytes: u64, now: Duration) -> Duration {
+    /// Records that `bytes` bytes were read, and returns the earliest time for the next read.
+    pub(super) fn consume(&mut self, bytes: u64, now: Duration) -> Duration {
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        // Unused time counts for at most BURST: after a long rest the stream must not run at full
-        // speed.
-        self.paid = self.paid.max(now.saturating_sub(BURST)).saturating_add(cost);
-        self.paid
+
+        // Credit at most `MAX_BURST` of unused time, so that the stream does not run at full speed
+        // after a long idle period.
+        self.next_read_at =
+            self.next_read_at.max(now.saturating_sub(MAX_BURST)).saturating_add(cost);
+        self.next_read_at
     }
 }
 
-/// How a member does.
+/// One measurement of a member's latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reading {
-    /// 99th percentile of the fsync times of its write-ahead log since the last reading; `None`
-    /// when there were none.
+pub(super) enum LatencySample {
+    /// The 99th percentile of the WAL fsync duration since the previous sample, or `None` if there
+    /// were no fsyncs.
     Fsync(Option<Duration>),
-    /// Time that a linearizable read took; `None` when it was not answered in time.
+    /// The duration of a linearizable read, or `None` if the read timed out.
     Read(Option<Duration>),
 }
 
-impl Reading {
-    /// Whether the capture should give way.
-    pub(super) fn is_worse(self, limits: &BackOff) -> bool {
+impl LatencySample {
+    /// Returns `true` if the member is slow enough that the stream should pause.
+    pub(super) fn exceeds_limit(self, limits: &BackOff) -> bool {
         match self {
             Self::Fsync(None) => false,
-            Self::Fsync(Some(time)) => time > limits.wal_fsync.0,
+            Self::Fsync(Some(latency)) => latency > limits.wal_fsync.0,
             Self::Read(None) => true,
-            Self::Read(Some(time)) => time > limits.latency.0,
+            Self::Read(Some(latency)) => latency > limits.latency.0,
         }
     }
 }
 
-/// Pauses of bounded length, with time to get on between them, and a bound on all together: a read
-/// transaction that is open for longer harms etcd too.
+/// Schedules the pauses of a snapshot stream while the member is slow.
+///
+/// Each pause has a maximum length, and the stream makes progress between pauses. The total is
+/// limited too, because a long-running read transaction also harms etcd.
 #[derive(Debug, Clone)]
-pub(super) struct Brake {
-    longest: Duration,
-    /// Time between the end of a pause and the next one.
-    between: Duration,
+pub(super) struct PauseController {
+    max_pause: Duration,
+    /// The minimum time between the end of one pause and the start of the next.
+    min_gap: Duration,
+    /// The maximum total length of all pauses.
     budget: Duration,
-    spent: Duration,
-    until: Duration,
+    /// The total length of all pauses, including the rest of the current one.
+    total_paused: Duration,
+    /// The time at which the current or most recent pause ends.
+    pause_end: Duration,
 }
 
-impl Brake {
+impl PauseController {
     pub(super) fn new(limits: &BackOff, budget: Duration) -> Self {
         Self {
-            longest: limits.max_pause.0,
-            between: limits.every.0,
+            max_pause: limits.max_pause.0,
+            min_gap: limits.every.0,
             budget,
-            spent: Duration::ZERO,
-            until: Duration::ZERO,
+            total_paused: Duration::ZERO,
+            pause_end: Duration::ZERO,
         }
     }
 
-    /// Takes note of how the member does. Says whether a pause begins.
-    pub(super) fn observe(&mut self, worse: bool, now: Duration) -> bool {
-        if now < self.until {
-            if !worse {
-                // A pause that ends early gives back the time that it did not use.
-                self.spent = self.spent.saturating_sub(self.until - now);
-                self.until = now;
+    /// Records whether the member is slow at time `now`. Returns `true` if this starts a new pause.
+    pub(super) fn observe(&mut self, is_slow: bool, now: Duration) -> bool {
+        if now < self.pause_end {
+            if !is_slow {
+                // End the pause early, and return the unused time to the budget.
+                self.total_paused = self.total_paused.saturating_sub(self.pause_end - now);
+                self.pause_end = now;
             }
             return false;
         }
-        // Between two pauses the stream gets on: otherwise a member that is always slow would let
-        // no backup end.
-        let rested = self.spent.is_zero() || now >= self.until.saturating_add(self.between);
-        let pause = self.longest.min(self.budget.saturating_sub(self.spent));
-        if !worse || !rested || pause.is_zero() {
+
+        // Let the stream run between pauses. Otherwise, the backup of a member that is always slow
+        // would never finish.
+        let is_gap_over =
+            self.total_paused.is_zero() || now >= self.pause_end.saturating_add(self.min_gap);
+        let pause = self.max_pause.min(self.budget.saturating_sub(self.total_paused));
+        if !is_slow || !is_gap_over || pause.is_zero() {
             return false;
         }
-        self.spent += pause;
-        self.until = now.saturating_add(pause);
+
+        self.total_paused += pause;
+        self.pause_end = now.saturating_add(pause);
         true
     }
 
-    /// When the pause ends; a time that is past when there is none.
-    pub(super) const fn until(&self) -> Duration {
-        self.until
+    /// Returns the time at which the current pause ends. The time is in the past if no pause is
+    /// active.
+    pub(super) const fn pause_end(&self) -> Duration {
+        self.pause_end
     }
 
-    /// Length of all pauses until now.
-    pub(super) fn spent(&self, now: Duration) -> Duration {
-        self.spent.saturating_sub(self.until.saturating_sub(now))
+    /// Returns the total time spent in pauses up to `now`.
+    pub(super) fn total_paused(&self, now: Duration) -> Duration {
+        self.total_paused.saturating_sub(self.pause_end.saturating_sub(now))
     }
 }
 
@@ -123,97 +136,105 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_rate_is_kept_over_any_time(
+        fn rate_is_never_exceeded_in_any_period(
             rate in 1_000u64..100_000_000,
-            pieces in prop::collection::vec((1u64..200_000, 0u64..300), 1..60),
+            chunks in prop::collection::vec((1u64..200_000, 0u64..300), 1..60),
         ) {
-            let mut limit = Rate::new(rate);
-            let (mut now, mut times) = (Duration::ZERO, Vec::new());
-            for (bytes, idle) in pieces {
-                now += ms(idle);
-                times.push((now, bytes));
-                now = now.max(limit.take(bytes, now));
+            let mut limiter = RateLimiter::new(rate);
+            let mut now = Duration::ZERO;
+            let mut reads = Vec::new();
+            for (bytes, idle_ms) in chunks {
+                now += ms(idle_ms);
+                reads.push((now, bytes));
+                now = now.max(limiter.consume(bytes, now));
             }
-            for (first, (from, _)) in times.iter().enumerate() {
-                let mut sum = 0;
-                for (at, bytes) in &times[first..] {
-                    // What was taken before the last piece fits the time.
-                    let most = (*at - *from + BURST).as_secs_f64() * rate as f64 + 1.0;
-                    prop_assert!(sum as f64 <= most, "{sum} in {:?}", *at - *from);
-                    sum += bytes;
+
+            for (index, (start, _)) in reads.iter().enumerate() {
+                let mut total_bytes = 0;
+                for (time, bytes) in &reads[index..] {
+                    // The bytes read before the last chunk are within the limit.
+                    let period = *time - *start;
+                    let max_bytes = (period + MAX_BURST).as_secs_f64() * rate as f64 + 1.0;
+                    prop_assert!(total_bytes as f64 <= max_bytes, "{total_bytes} in {:?}", period);
+                    total_bytes += bytes;
                 }
             }
         }
 
         #[test]
-        fn all_pauses_together_are_bounded(
-            worse in prop::collection::vec(any::<bool>(), 1..200),
+        fn total_pause_time_stays_within_the_budget(
+            is_slow in prop::collection::vec(any::<bool>(), 1..200),
             budget in 0u64..3000,
         ) {
-            let (max_pause, every) = (Span(ms(300)), Span(ms(100)));
-            let limits = BackOff { max_pause, every, ..BackOff::default() };
-            let mut brake = Brake::new(&limits, ms(budget));
-            let (mut waited, mut before) = (Duration::ZERO, Duration::ZERO);
-            for (step, worse) in worse.into_iter().enumerate() {
+            let limits =
+                BackOff { max_pause: Span(ms(300)), every: Span(ms(100)), ..BackOff::default() };
+            let mut pauses = PauseController::new(&limits, ms(budget));
+            let mut waited = Duration::ZERO;
+            let mut previous = Duration::ZERO;
+
+            for (step, is_slow) in is_slow.into_iter().enumerate() {
                 let now = ms(40 * step as u64);
-                if before < brake.until() {
-                    waited += brake.until().min(now).saturating_sub(before);
+                if previous < pauses.pause_end() {
+                    waited += pauses.pause_end().min(now).saturating_sub(previous);
                 }
-                brake.observe(worse, now);
-                prop_assert!(brake.until() <= now + ms(300));
-                prop_assert_eq!(brake.spent(now), waited);
-                before = now;
+                pauses.observe(is_slow, now);
+                prop_assert!(pauses.pause_end() <= now + ms(300));
+                prop_assert_eq!(pauses.total_paused(now), waited);
+                previous = now;
             }
             prop_assert!(waited <= ms(budget));
         }
     }
 
     #[test]
-    fn a_rate_is_reached_and_not_only_kept() {
-        let mut limit = Rate::new(1 << 20);
+    fn configured_rate_is_reached() {
+        let mut limiter = RateLimiter::new(1 << 20);
         let mut now = Duration::ZERO;
         for _ in 0..320 {
-            now = now.max(limit.take(32 << 10, now));
+            now = now.max(limiter.consume(32 << 10, now));
         }
         assert!(now <= Duration::from_secs(10) && now >= ms(9_900), "{now:?}");
-        // An hour of rest is not saved up.
+
+        // An idle hour does not accumulate credit.
         let later = now + Duration::from_secs(3600);
-        assert!(limit.take(1 << 20, later) >= later + ms(900));
+        assert!(limiter.consume(1 << 20, later) >= later + ms(900));
     }
 
     #[test]
-    fn a_pause_ends_when_the_member_is_well_and_the_stream_gets_on_between_two() {
+    fn pause_ends_when_latency_recovers_and_pauses_have_a_minimum_gap() {
         let limits =
             BackOff { max_pause: Span(ms(500)), every: Span(ms(100)), ..BackOff::default() };
-        let mut brake = Brake::new(&limits, ms(10_000));
-        assert!(!brake.observe(false, ms(0)));
-        assert!(brake.observe(true, ms(100)));
-        assert_eq!(brake.until(), ms(600));
-        assert!(!brake.observe(true, ms(200)));
-        assert!(!brake.observe(false, ms(300)));
-        assert_eq!((brake.until(), brake.spent(ms(300))), (ms(300), ms(200)));
-        assert!(!brake.observe(true, ms(350)), "too soon");
-        assert!(brake.observe(true, ms(400)));
+        let mut pauses = PauseController::new(&limits, ms(10_000));
+
+        assert!(!pauses.observe(false, ms(0)));
+        assert!(pauses.observe(true, ms(100)));
+        assert_eq!(pauses.pause_end(), ms(600));
+        assert!(!pauses.observe(true, ms(200)));
+        assert!(!pauses.observe(false, ms(300)));
+        assert_eq!((pauses.pause_end(), pauses.total_paused(ms(300))), (ms(300), ms(200)));
+        assert!(!pauses.observe(true, ms(350)), "too soon");
+        assert!(pauses.observe(true, ms(400)));
         assert!(
-            !brake.observe(true, ms(900)),
+            !pauses.observe(true, ms(900)),
             "it goes on for a while, even if nothing gets better"
         );
-        assert!(brake.observe(true, ms(1000)));
+        assert!(pauses.observe(true, ms(1000)));
     }
 
     #[test]
-    fn limits_decide_what_is_worse() {
+    fn samples_are_compared_with_the_configured_limits() {
         let limits = BackOff::default();
         let table = [
-            (Reading::Fsync(None), false),
-            (Reading::Fsync(Some(ms(250))), false),
-            (Reading::Fsync(Some(ms(251))), true),
-            (Reading::Read(Some(ms(500))), false),
-            (Reading::Read(Some(ms(501))), true),
-            (Reading::Read(None), true),
+            (LatencySample::Fsync(None), false),
+            (LatencySample::Fsync(Some(ms(250))), false),
+            (LatencySample::Fsync(Some(ms(251))), true),
+            (LatencySample::Read(Some(ms(500))), false),
+            (LatencySample::Read(Some(ms(501))), true),
+            (LatencySample::Read(None), true),
         ];
-        for (reading, worse) in table {
-            assert_eq!(reading.is_worse(&limits), worse, "{reading:?}");
+
+        for (sample, expected) in table {
+            assert_eq!(sample.exceeds_limit(&limits), expected, "{sample:?}");
         }
     }
 }

@@ -1,20 +1,23 @@
+//! Tests the rate limit, the time limit and the pauses of [`Pace`] with a simulated clock.
+
 use etcdr_schemas::units::{Size, Span};
 
 use super::*;
 
-fn config(rate: Option<u64>, max_hold: u64) -> CaptureConfig {
+fn capture_config(bytes_per_second: Option<u64>, max_hold_ms: u64) -> CaptureConfig {
     CaptureConfig {
-        rate_limit: rate.map(Size),
-        max_hold: Span(Duration::from_millis(max_hold)),
+        rate_limit: bytes_per_second.map(Size),
+        max_hold: Span(Duration::from_millis(max_hold_ms)),
         ..CaptureConfig::default()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_are_held_back_and_time_is_counted() {
-    let pace = Pace::new(&config(Some(1000), 60_000), None);
+async fn rate_limit_delays_the_stream_and_its_duration_is_recorded() {
+    let pace = Pace::new(&capture_config(Some(1000), 60_000), None);
     pace.opening();
     pace.opened(5000);
+
     let work = async {
         for _ in 0..50 {
             pace.taken(100).await;
@@ -22,51 +25,60 @@ async fn bytes_are_held_back_and_time_is_counted() {
         Ok(())
     };
     pace.bound(work).await.unwrap();
-    let held = pace.held();
-    assert!(held >= Duration::from_millis(4700) && held < Duration::from_millis(5100), "{held:?}");
+
+    let duration = pace.held();
+    assert!(
+        duration >= Duration::from_millis(4700) && duration < Duration::from_millis(5100),
+        "{duration:?}"
+    );
+
     tokio::time::sleep(Duration::from_secs(9)).await;
-    assert_eq!(pace.held(), held, "the stream is over");
+    assert_eq!(pace.held(), duration, "the stream is over");
     assert_eq!(pace.paused(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_is_open_too_long_is_given_up_and_a_slow_end_is_not() {
-    let pace = Pace::new(&config(None, 2000), None);
+async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
+    let pace = Pace::new(&capture_config(None, 2000), None);
     pace.opening();
     pace.opened(100);
-    let stuck = async {
+
+    let stalled_stream = async {
         pace.taken(99).await;
         std::future::pending::<Result<(), Error>>().await
     };
-    let error = pace.bound(stuck).await.unwrap_err();
+    let error = pace.bound(stalled_stream).await.unwrap_err();
     assert!(matches!(error, Error::HeldTooLong { taken: 99, total: 100, .. }), "{error}");
 
-    let pace = Pace::new(&config(None, 2000), None);
+    let pace = Pace::new(&capture_config(None, 2000), None);
     pace.opening();
     pace.opened(100);
-    let slow_store = async {
+
+    let slow_upload = async {
         pace.taken(100).await;
         tokio::time::sleep(Duration::from_secs(60)).await;
         Ok(())
     };
-    pace.bound(slow_store).await.unwrap();
+    pace.bound(slow_upload).await.unwrap();
     assert!(pace.held() < Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_holds_the_stream_and_can_end_early() {
-    let pace = Pace::new(&config(None, 60_000), None);
+async fn pause_blocks_the_stream_and_can_end_early() {
+    let pace = Pace::new(&capture_config(None, 60_000), None);
     pace.opening();
     pace.opened(u64::MAX);
-    assert!(pace.lock().brake.observe(true, Duration::ZERO));
-    let before = Instant::now();
+    assert!(pace.lock().pauses.observe(true, Duration::ZERO));
+
+    let start = Instant::now();
     let stream = pace.taken(1);
-    let watch = async {
+    let monitor = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        pace.lock().brake.observe(false, pace.began.elapsed());
+        pace.lock().pauses.observe(false, pace.created_at.elapsed());
     };
-    tokio::join!(stream, watch);
-    let waited = before.elapsed();
+    tokio::join!(stream, monitor);
+
+    let waited = start.elapsed();
     assert!(waited >= Duration::from_secs(2) && waited < Duration::from_millis(2200), "{waited:?}");
     assert_eq!(pace.paused().as_secs(), 2);
 }

@@ -1,4 +1,4 @@
-//! Watches how the member does while a stream is open, and slows the stream down.
+//! Monitors the source member's latency during a snapshot, and pauses the stream when it is high.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,89 +8,94 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Pace;
-use super::limit::Reading;
+use super::limit::LatencySample;
 
-/// The share of fsync times that the limit is about.
+/// The quantile of the fsync duration that is compared with the limit.
 const FSYNC_QUANTILE: f64 = 0.99;
 
-/// A watch; it ends when it is dropped.
-pub(crate) struct Watching(JoinHandle<()>);
+/// A handle to a running latency monitor. Dropping the handle stops the monitor.
+pub(crate) struct MonitorGuard(JoinHandle<()>);
 
-impl Drop for Watching {
+impl Drop for MonitorGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 impl Pace {
-    /// Begins to watch a member, where the configuration asks for it.
+    /// Starts monitoring a member's latency. Returns `None` if back-off is disabled in the
+    /// configuration.
     pub(crate) fn watch(
         self: &Arc<Self>,
         client: &Client,
         options: &ConnectOptions,
-    ) -> Option<Watching> {
-        let watch = Watch {
+    ) -> Option<MonitorGuard> {
+        let monitor = LatencyMonitor {
             pace: Arc::clone(self),
             client: client.clone(),
             options: options.clone(),
-            last: None,
+            previous_metrics: None,
         };
-        self.back_off.enabled.then(|| Watching(tokio::spawn(watch.run())))
+        self.back_off.enabled.then(|| MonitorGuard(tokio::spawn(monitor.run())))
     }
 }
 
-struct Watch {
+/// The background task that samples a member's latency and reports it to a [`Pace`].
+struct LatencyMonitor {
     pace: Arc<Pace>,
     client: Client,
     options: ConnectOptions,
-    last: Option<Metrics>,
+    previous_metrics: Option<Metrics>,
 }
 
-impl Watch {
+impl LatencyMonitor {
     async fn run(mut self) {
-        let every = self.pace.back_off.every.0.max(Duration::from_millis(10));
+        let interval = self.pace.back_off.every.0.max(Duration::from_millis(10));
         loop {
-            if let Some(reading) = self.probe().await {
-                let worse = reading.is_worse(&self.pace.back_off);
-                let began = {
-                    let now = self.pace.began.elapsed();
-                    self.pace.lock().brake.observe(worse, now)
+            if let Some(reading) = self.sample_latency().await {
+                let is_slow = reading.exceeds_limit(&self.pace.back_off);
+                let is_pause_started = {
+                    let now = self.pace.created_at.elapsed();
+                    self.pace.lock().pauses.observe(is_slow, now)
                 };
-                if began {
+                if is_pause_started {
                     tracing::info!(?reading, "etcd latency has increased; throttling the snapshot");
                 }
             }
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(interval).await;
         }
     }
 
-    /// The first metrics say nothing yet: they count since the member started.
-    async fn probe(&mut self) -> Option<Reading> {
+    /// Measures the member's latency from its metrics, or with a read if the metrics are
+    /// unavailable. The first scrape yields `None`, because the metrics are cumulative since the
+    /// member started.
+    async fn sample_latency(&mut self) -> Option<LatencySample> {
         match Metrics::read(&self.options, self.pace.metrics_url.as_deref()).await {
-            Ok(now) => {
-                let last = self.last.replace(now.clone())?;
-                let since = now.wal_fsync.since(&last.wal_fsync)?;
-                Some(Reading::Fsync(since.quantile(FSYNC_QUANTILE)))
+            Ok(metrics) => {
+                let previous = self.previous_metrics.replace(metrics.clone())?;
+                let recent_fsyncs = metrics.wal_fsync.since(&previous.wal_fsync)?;
+                Some(LatencySample::Fsync(recent_fsyncs.quantile(FSYNC_QUANTILE)))
             }
             Err(error) => {
                 tracing::debug!(
                     %error,
                     "cannot read etcd's metrics; timing a linearizable read instead"
                 );
-                self.last = None;
-                Some(Reading::Read(self.time_a_read().await))
+                self.previous_metrics = None;
+                Some(LatencySample::Read(self.measure_read_latency().await))
             }
         }
     }
 
-    /// A read that is not answered within the longest pause is as slow as need be. One that fails
-    /// says nothing of the disk (no quorum, no right): it does not hold up what may be the last
-    /// chance of a backup.
-    async fn time_a_read(&self) -> Option<Duration> {
-        let began = Instant::now();
-        let patience = self.pace.back_off.latency.0.saturating_mul(4).max(Duration::from_secs(1));
-        match tokio::time::timeout(patience, self.client.current_revision()).await {
-            Ok(Ok(_)) => Some(began.elapsed()),
+    /// Times a linearizable read. Returns `None` if the read times out, which counts as slow.
+    ///
+    /// A failed read, for example without quorum or permission, reveals nothing about the disk. It
+    /// counts as instantaneous, so that it does not delay what may be the last chance of a backup.
+    async fn measure_read_latency(&self) -> Option<Duration> {
+        let start = Instant::now();
+        let timeout = self.pace.back_off.latency.0.saturating_mul(4).max(Duration::from_secs(1));
+        match tokio::time::timeout(timeout, self.client.current_revision()).await {
+            Ok(Ok(_)) => Some(start.elapsed()),
             Ok(Err(_)) => Some(Duration::ZERO),
             Err(_) => None,
         }
