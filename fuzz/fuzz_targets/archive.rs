@@ -4,6 +4,8 @@
 
 #[path = "../bodies/archive.rs"]
 mod body;
+#[path = "../empty_repository.rs"]
+mod empty_repository;
 #[path = "../bodies/image.rs"]
 mod image;
 
