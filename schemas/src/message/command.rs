@@ -112,6 +112,7 @@ subcommands! {
     KeyReplace = "key.replace", ["key", "replace"];
     Keygen = "keygen", ["keygen"];
     NodeAdopt = "node.adopt", ["node", "adopt"];
+    NodeLeave = "node.leave", ["node", "leave"];
     NodeRecover = "node.recover", ["node", "recover"];
     NodeReplace = "node.replace", ["node", "replace"];
     NodeRetry = "node.retry", ["node", "retry"];

@@ -15,7 +15,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
-use etcdr_schemas::{ExitCode, HasNotices as _, NodePhase, NoticeKind};
+use etcdr_schemas::{ExitCode, HasNotices as _, NodePhase, NoticeKind, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -37,7 +37,7 @@ pub(super) enum Request {
     /// Rejoin the cluster as a new member with an empty data directory
     ///
     /// Use this if the member's data is lost or corrupt and the other members have quorum. The
-    /// existing data is moved aside.
+    /// existing data is moved aside. If etcd is running, run `etcdr node leave --yes` first.
     Replace {
         /// Client URL of another member, if this host has no record of any; repeatable
         #[arg(long, value_name = "URL")]
@@ -107,11 +107,29 @@ impl Request {
             Self::Leave { .. } => return print_preview(LEAVE_PREVIEW),
         };
 
+        let status = state_dir.status()?.filter(is_supervisor_running);
+        if status.is_some_and(|status| order.is_rejected_in(status.phase)) {
+            return Err(running_member_error().into());
+        }
+
         let expected_phase =
             if order == Order::Leave { NodePhase::Resting } else { NodePhase::Running };
         let requested_at = context::now();
         state_dir.order(&order)?;
         follow_request(&state_dir, requested_at, expected_phase, &stop).await
+    }
+}
+
+fn running_member_error() -> CliError {
+    CliError {
+        what: "cannot replace this member while etcd is running".to_owned(),
+        safe: "Nothing was changed.".into(),
+        next: message![
+            "Remove the member from its cluster with ",
+            Subcommand::NodeLeave.args(["--yes"]),
+            ", then run this command again."
+        ],
+        code: ExitCode::Failed,
     }
 }
 

@@ -23,8 +23,8 @@ use super::record::{Disk, MemberRecord};
 const DISK_MARKER_FILE: &str = ".etcdr-disk";
 
 const COMPARE_MEMBERS_ADVICE: &str = "Compare the members with `etcdctl endpoint hashkv \
-    --cluster`. If only this member differs, run `etcdr node replace` to rebuild it from the \
-    other members.";
+    --cluster`. If only this member differs, run `etcdr node leave --yes` and then \
+    `etcdr node replace` to rebuild it from the other members.";
 
 /// The result of examining a member's data directory.
 #[derive(Debug)]
@@ -230,7 +230,8 @@ fn non_fatal_finding(checked: DataDir) -> Option<Finding> {
     warning.or_else(|| {
         let first = rows.into_iter().find(|finding| finding.severity == Severity::Damage)?;
         let message = format!("the member has invalid data at {}: {}", first.place, first.message);
-        let commands = vec![Subcommand::NodeReplace.command()];
+        let commands =
+            vec![Subcommand::NodeLeave.args(["--yes"]), Subcommand::NodeReplace.command()];
         Some(Finding { message, advice: COMPARE_MEMBERS_ADVICE.to_owned(), commands, ..first })
     })
 }

@@ -8,7 +8,7 @@ use chrono::{DateTime, Utc};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::NodeStatus;
-use etcdr_schemas::{ClusterId, MemberId, RaftIndex};
+use etcdr_schemas::{ClusterId, MemberId, NodePhase, RaftIndex};
 use serde::{Deserialize, Serialize};
 
 use crate::setup::state::{read, write};
@@ -62,6 +62,15 @@ pub enum Order {
     },
     /// Leave the cluster permanently.
     Leave,
+}
+
+impl Order {
+    /// Returns `true` if a supervisor in `phase` would discard this request, although the operator
+    /// expects a change. A running member must leave its cluster before it can be replaced.
+    #[must_use]
+    pub fn is_rejected_in(&self, phase: NodePhase) -> bool {
+        matches!(self, Self::Replace { .. }) && phase == NodePhase::Running
+    }
 }
 
 /// The supervisor's state directory, which contains the member record, the status and any pending
