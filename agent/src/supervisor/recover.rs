@@ -561,11 +561,12 @@ fn obstacle_advice(obstacle: &Obstacle) -> Message {
         }
         Obstacle::OtherCluster(_) => {
             message![
-                "To join that cluster, run ",
+                "To join that cluster, move this member's data aside, run ",
                 Subcommand::NodeAdopt,
                 ", then run ",
                 Subcommand::NodeReplace.args(["--endpoint", "URL"]),
-                "."
+                ". Make sure first that the repository has a snapshot: without one, a member with \
+                 no data starts an empty cluster."
             ]
         }
         _ => message!["Retry with ", Subcommand::NodeRetry, "."],

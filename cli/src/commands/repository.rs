@@ -235,7 +235,8 @@ impl AcceptArgs {
             if !memory.accept(id)? {
                 let what = format!("snapshot {id} is not in this host's local state");
                 let next = message!["Run ", Subcommand::RepositoryShow, " to see the local state."];
-                return Err(CliError::usage(what, next).into());
+                let safe = "Any recipients and earlier --missing IDs have been accepted.".into();
+                return Err(CliError { safe, ..CliError::usage(what, next) }.into());
             }
         }
 

@@ -146,14 +146,16 @@ pub async fn run_with_diagnosis(
     let steps = StepRecorder::start(context.on_event);
     let execution =
         Execution { request, context, facts: &facts, recovery: &recovery, steps, report };
-    let report = Box::pin(execution.run(plan.task)).await.inspect_err(|_| {
-        if recovery.is_stopped() && !facts.is_parked {
-            (context.on_event)(Event::Info(&format!(
-                "etcd is stopped on this host. Repeat the command to continue the recovery. To \
-                 undo it instead, run: {}",
-                request.render(Action::Undo.command())
-            )));
+    let report = Box::pin(execution.run(plan.task)).await.map_err(|error| {
+        if !recovery.is_stopped() || facts.is_parked {
+            return error;
         }
+        (context.on_event)(Event::Info(&format!(
+            "etcd's static pod manifest has been moved away. Repeat the command to continue the \
+             recovery. To undo it instead, run: {}",
+            request.render(Action::Undo.command())
+        )));
+        error::after_stop(error)
     })?;
 
     let has_work_left = report.running && !report.next.is_empty();

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use etcdr_schemas::ExitCode::{Damaged, Failed, NotCovered};
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
 
+use crate::Error;
+
 const UNCHANGED: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT: &str = "This host's data was not replaced.";
 const FIX_AND_REPEAT: &str = "Fix the cause, then run the command again.";
@@ -83,6 +85,9 @@ pub enum RecoverError {
     /// The result of the recovery could not be checked.
     #[error("cannot confirm that the recovery succeeded: {0}")]
     Unconfirmed(String),
+    /// A step failed while the control plane was stopped.
+    #[error(transparent)]
+    AfterStop(Box<Error>),
     /// The database is still too large after compaction and defragmentation.
     #[error(
         "cannot reclaim enough space: the database still takes up {size} of its {quota} \
@@ -156,6 +161,7 @@ impl Diagnose for RecoverError {
                  uses the same ports. Then run the command again."
                     .into(),
             ),
+            Self::AfterStop(error) => return error.diagnosis().with_safe(NOTHING_DELETED),
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED, FIX_AND_REPEAT.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
@@ -169,6 +175,22 @@ impl Diagnose for RecoverError {
             ),
         };
         Diagnosis::permanent(code, safe, next)
+    }
+}
+
+/// Wraps a lower layer's error that occurred while the control plane was stopped. Its own statement
+/// of what is safe, such as "nothing was changed", covers only the step that failed.
+pub(super) fn after_stop(error: Error) -> Error {
+    match error {
+        Error::Node(_)
+        | Error::Engine(_)
+        | Error::Repository(_)
+        | Error::Io(_)
+        | Error::Worker(_)
+        | Error::Local { .. }
+        | Error::Damaged { .. }
+        | Error::DamagedSegment { .. } => RecoverError::AfterStop(Box::new(error)).into(),
+        _ => error,
     }
 }
 

@@ -3,7 +3,6 @@
 use std::borrow::Borrow;
 use std::path::PathBuf;
 
-use etcdr_schemas::Revision;
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
 use super::diagnosis::Situation;
@@ -154,13 +153,15 @@ pub(super) fn describe_local_databases(facts: &Facts) -> Vec<String> {
 
 /// Describes the source of a restore, and the revisions that restoring it discards.
 pub(super) fn describe_source(facts: &Facts, source: &RestoreSource) -> String {
-    let revision =
-        source.revision.map(|revision| format!(" (revision {revision})")).unwrap_or_default();
+    let name = source.name();
+    let Some(revision) = source.revision else {
+        return format!("The source is {name}. Restoring it discards any later writes");
+    };
     let highest = facts.max_restorable_revision().unwrap_or_default();
 
     let loss = match source.revisions_given_up(facts) {
         0 => "the most recent data known to this host".to_owned(),
-        _ if is_restored_above(highest, source.revision.unwrap_or(Revision(0))) => {
+        _ if is_restored_above(highest, revision) => {
             format!(
                 "which predates a restore, so restoring it discards all later writes up to \
                  revision {highest}"
@@ -169,7 +170,7 @@ pub(super) fn describe_source(facts: &Facts, source: &RestoreSource) -> String {
         1 => "so restoring it discards 1 newer revision".to_owned(),
         count => format!("so restoring it discards {count} newer revisions"),
     };
-    format!("The source is {}{revision}, {loss}", source.name())
+    format!("The source is {name} (revision {revision}), {loss}")
 }
 
 /// Returns the report entries for this host's member and its peers.

@@ -6,18 +6,20 @@ use std::path::{Path, PathBuf};
 use chrono::DateTime;
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::report::{RecoverMoment, SalvageBase};
-use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, SnapshotId, Term};
+use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
 use super::advice::Adviser;
 use super::diagnosis::{Situation, diagnose};
+use super::error::{RecoverError, after_stop};
 use super::facts::Facts;
 use super::files::SavedFiles;
+use super::findings::describe_source;
 use super::instructions;
 use super::journal::{Done, Journal, Origin};
 use super::local::{LocalDatabase, ReplaySummary, WalState};
 use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
 use super::members::{MemberStatus, Peer};
-use super::plan::{ChoiceReason, Objection, RestoreSource, Task, check_peers, plan};
+use super::plan::{ChoiceReason, Objection, RestoreSource, SourceData, Task, check_peers, plan};
 use super::request::{Action, JoinOptions, Mode, Request};
 use super::target::{Expectation, Rejection};
 use crate::Error;
@@ -371,6 +373,38 @@ fn default_source_is_newest_intact_data_of_this_cluster() {
 
         let chosen = request(Action::RestoreBackup("@r50".parse().unwrap()));
         assert_eq!(plan(&chosen, &facts).unwrap().objection, None, "row {index}");
+    }
+}
+
+#[test]
+fn source_is_called_most_recent_only_if_its_revision_is_known() {
+    let facts = healthy_facts();
+    let highest = facts.max_restorable_revision().unwrap();
+    let cases = [(Some(highest), true), (Some(Revision(highest.0 - 1)), false), (None, false)];
+
+    for (revision, is_most_recent) in cases {
+        let data = SourceData::Backup("latest~3".parse().unwrap());
+        let text = describe_source(&facts, &RestoreSource { data, revision });
+        assert_eq!(text.contains("most recent"), is_most_recent, "{text}");
+        assert_eq!(text.contains("discards"), !is_most_recent, "{text}");
+    }
+}
+
+#[test]
+fn errors_after_the_stop_do_not_claim_that_nothing_changed() {
+    let cases: [(fn() -> Error, bool); 3] = [
+        (|| std::io::Error::other("disk failure").into(), true),
+        (|| etcdr_restore_engine::Error::Stopped.into(), true),
+        // The errors of a recovery already state what is safe.
+        (|| RecoverError::NoDatabase("/d".into()).into(), false),
+    ];
+
+    for (error, is_wrapped) in cases {
+        let before = error().diagnosis();
+        let after = after_stop(error());
+        assert_eq!(after.to_string(), error().to_string());
+        assert_eq!(after.diagnosis().safe.contains("moved aside"), is_wrapped, "{after}");
+        assert_eq!(after.diagnosis().with_safe(before.safe.clone()), before);
     }
 }
 
