@@ -7,8 +7,8 @@
 //!
 //! # Layers
 //!
-//! The source is grouped into directories, and each uses only those above it in this table. The
-//! public modules are re-exported at the crate root.
+//! The source is grouped into directories, and each directory uses only the directories above it in
+//! this table. The public modules are re-exported at the crate root.
 //!
 //! | Directory | Responsibility | Start with |
 //! |---|---|---|
@@ -22,8 +22,8 @@
 //! | `recovery` | Restores data and repairs clusters | [`restore`] |
 //! | `readiness` | Configuration checks and drills | [`drill`] |
 //!
-//! [`exit_code`] is above all layers. It classifies their reports as a success, a warning or a
-//! failure.
+//! [`exit_code`] may use any of these layers. It classifies their reports as a success, a
+//! warning or a failure.
 //!
 //! # Invariants
 //!
@@ -32,8 +32,8 @@
 //!   later prune deletes.
 //! - **Deletion uses the reverse order**: deletion log, manifests, snapshot data. Every listed
 //!   manifest therefore has its data at all times.
-//! - **Planning has no side effects.** A dry run and the real run share one decision over plain
-//!   data.
+//! - **Planning has no side effects.** A dry run and a real run compute the same plan, with the
+//!   same pure function.
 //! - **Corruption is a finding, not an error.** A check returns an error only if it could not run,
 //!   for example because a key is missing or the storage backend is unreachable.
 //! - **Every error states** whether a retry can help, what is safe, and what to do next
@@ -108,5 +108,6 @@ pub use support::{schedule, stop, this_host, webhook};
 #[doc(hidden)]
 pub use {archive as stream, replicas as elsewhere};
 
-/// Returns the current time. Operations take it as a parameter so that tests can control it.
+/// A function that returns the current time. Operations take a clock as a parameter so that tests
+/// can control the time.
 pub type Clock = dyn Fn() -> DateTime<Utc> + Send + Sync;

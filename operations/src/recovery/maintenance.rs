@@ -1,9 +1,11 @@
-//! Care for etcd itself: rolling defragmentation, compaction, and the forecast of the quota.
+//! Maintains etcd itself: rolling defragmentation, compaction and quota forecasts.
 //!
-//! Every agent of a cluster knows this; only one may act at a time, and none beside a capture of an
-//! agent, which is decided outside. What is decided ([`plan`]) is apart from what is
-//! done ([`defragment`], [`compact`]). A round asks all members again before it touches each of
-//! them, checks whether that one streams a snapshot to anybody, and ends at the first problem.
+//! Any agent can run maintenance. The caller must ensure that only one agent does so at a time, and
+//! never while an agent takes a snapshot. [`plan`] makes the decisions, and [`defragment`] and
+//! [`compact`] execute them.
+//!
+//! A *round* defragments the members one at a time. Before each member, it queries all members
+//! again and checks that the member is not streaming a snapshot. It stops at the first problem.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,55 +25,55 @@ pub mod plan;
 
 pub use plan::{MAX_LAG, Refusal, Situation};
 
-/// Longest time for which a member may catch up after it was defragmented.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for a stream that has just ended to be counted as such.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Pause between two checks of a member that catches up, or whose stream may have ended.
+/// The maximum time for a member to catch up after it has been defragmented.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum time to wait for etcd's metrics to show that a snapshot stream has ended.
+const STREAM_END_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between checks while a member catches up or a snapshot stream ends.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What came of a round.
+/// The result of a defragmentation round.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// A sentence for each member, and one that says why nothing more was done.
+    /// The messages for the user: one per member, and one for the reason if the round stopped
+    /// early.
     pub sentences: Vec<String>,
-    /// Why it was ended early.
+    /// The failed safety check that ended the round early, if any.
     pub refusal: Option<Refusal>,
-    /// Whether a member could not be defragmented; the round ends there.
+    /// Whether defragmenting a member failed, which ends the round.
     pub failed: bool,
 }
 
 impl Round {
-    /// Whether all was done that was meant to be.
+    /// Returns `true` if every member that needed defragmentation was defragmented.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
         self.refusal.is_none() && !self.failed
     }
 }
 
-/// A step of a round of defragmentation.
+/// An event in a defragmentation round.
 #[derive(Debug, Clone)]
 pub enum RoundEvent {
     /// A member was defragmented, or the attempt failed.
     Defragmented {
-        /// The member.
+        /// The ID of the member.
         member: MemberId,
-        /// The size of its database in bytes before and after, or the error.
+        /// The database size in bytes before and after defragmentation, or the error message.
         result: Result<(u64, u64), String>,
-        /// How long the member was busy.
+        /// The time that the member took to defragment and catch up.
         took: Duration,
     },
     /// A safety check ended the round.
     Skipped {
-        /// The check that failed.
+        /// A description of the check that failed.
         reason: String,
     },
 }
 
-/// One round of defragmentation: one member at a time, the leader last. Emits each event as it
-/// happens.
+/// Defragments the members one at a time, with the leader last, and calls `emit` for each event.
 ///
-/// `situation` is asked before each member: what has changed in between ends the round.
+/// `situation` is called again before each member, so a change in the meantime can end the round.
 pub async fn defragment(
     members: &Members,
     config: &DefragmentConfig,
@@ -91,7 +93,7 @@ pub(crate) async fn continue_round(
 ) -> Round {
     let mut round = Round::default();
     loop {
-        let (member, more) = match next(members, config, situation, done).await {
+        let (member, has_more) = match next_member(members, config, situation, done).await {
             Ok(Some(next)) => next,
             Ok(None) => {
                 if done.is_empty() {
@@ -107,52 +109,54 @@ pub(crate) async fn continue_round(
                 return round;
             }
         };
+
         done.insert(member);
-        let began = Instant::now();
-        let result = one(members, member).await;
-        round.sentences.push(sentence(member, &result));
+        let started_at = Instant::now();
+        let result = defragment_member(members, member).await;
+        round.sentences.push(describe_result(member, &result));
         round.failed = result.is_err();
         let result = result.map_err(|error| error.to_string());
-        emit(RoundEvent::Defragmented { member, result, took: began.elapsed() });
-        // Captures wait for the round: it does not rest after its last member.
-        if round.failed || !more {
+        emit(RoundEvent::Defragmented { member, result, took: started_at.elapsed() });
+
+        // Do not pause after the last member, because snapshots are waiting for the round to end.
+        if round.failed || !has_more {
             return round;
         }
         tokio::time::sleep(config.pause.0).await;
     }
 }
 
-/// The next member of those that are not done, and whether there are more; `None` when there is
-/// none.
-async fn next(
+/// Returns the next member to defragment and whether more members follow, or `None` if no member is
+/// left.
+async fn next_member(
     members: &Members,
     config: &DefragmentConfig,
     situation: &(dyn Fn() -> Situation + Sync),
     done: &BTreeSet<MemberId>,
 ) -> Result<Option<(MemberId, bool)>, Refusal> {
-    let seen = members.probe(&[]).await;
-    let Probe { members: seen, alarms } =
-        seen.map_err(|error| Refusal::NotSeen(error.to_string()))?;
-    let order = plan::order(&seen, &alarms, config, situation())?;
-    let mut left = order.into_iter().filter(|member| !done.contains(member));
-    let Some(member) = left.next() else { return Ok(None) };
-    plan::may_begin(member, settled_streams(members, member).await)?;
-    Ok(Some((member, left.next().is_some())))
+    let probe = members.probe(&[]).await.map_err(|error| Refusal::NotSeen(error.to_string()))?;
+    let order = plan::order(&probe.members, &probe.alarms, config, situation())?;
+
+    let mut remaining = order.into_iter().filter(|member| !done.contains(member));
+    let Some(member) = remaining.next() else { return Ok(None) };
+    plan::may_begin(member, wait_for_stream_count(members, member).await)?;
+    Ok(Some((member, remaining.next().is_some())))
 }
 
-/// Snapshots that a member streams. etcd counts a stream as ended a moment after its last byte.
-async fn settled_streams(members: &Members, member: MemberId) -> Option<u64> {
-    let since = Instant::now();
+/// Returns the number of snapshots that a member is streaming, or `None` if it is unknown. Waits
+/// briefly for the count to reach zero, because etcd updates it shortly after a stream's last byte.
+async fn wait_for_stream_count(members: &Members, member: MemberId) -> Option<u64> {
+    let started_at = Instant::now();
     loop {
         let streams = members.snapshot_streams(member).await?;
-        if streams == 0 || since.elapsed() >= SETTLE_TIME {
+        if streams == 0 || started_at.elapsed() >= STREAM_END_TIMEOUT {
             return Some(streams);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn sentence(member: MemberId, result: &Result<(u64, u64), DefragmentError>) -> String {
+fn describe_result(member: MemberId, result: &Result<(u64, u64), DefragmentError>) -> String {
     match result {
         Ok((before, after)) => {
             format!("member {member}: defragmented from {before} to {after} bytes")
@@ -161,7 +165,7 @@ fn sentence(member: MemberId, result: &Result<(u64, u64), DefragmentError>) -> S
     }
 }
 
-/// Why a member was not defragmented, or does not serve as before.
+/// An error from defragmenting a member or from waiting for it to catch up.
 #[derive(Debug, thiserror::Error)]
 enum DefragmentError {
     #[error(transparent)]
@@ -170,90 +174,99 @@ enum DefragmentError {
     Node(#[from] NodeError),
     #[error(
         "the member was defragmented, but is still {} behind after {after} s",
-        counted(*.0, "revision"), after = RECOVERY_TIMEOUT.as_secs())]
+        counted(*.0, "revision"), after = CATCH_UP_TIMEOUT.as_secs())]
     Behind(u64),
     #[error(
         "the member was defragmented, but has not caught up after {after} s: {0}",
-        after = RECOVERY_TIMEOUT.as_secs()
+        after = CATCH_UP_TIMEOUT.as_secs()
     )]
     NotServing(NodeError),
 }
 
-/// Defragments one member and waits until it serves and has caught up.
-async fn one(members: &Members, member: MemberId) -> Result<(u64, u64), DefragmentError> {
+/// Defragments one member, and waits until it serves requests and has caught up. Returns the
+/// database size in bytes before and after.
+async fn defragment_member(
+    members: &Members,
+    member: MemberId,
+) -> Result<(u64, u64), DefragmentError> {
     let client = members.reach(member).await?;
     let before = client.status().await?;
     if before.member_id != member {
         return Err(ReachError::Other(client.endpoint().to_owned(), before.member_id).into());
     }
+
     client.maintenance().defragment().await?;
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
-        let missing = match caught_up(&client).await {
+        let problem = match revision_lag(&client).await {
             Ok(None) => break,
-            Ok(Some(behind)) => DefragmentError::Behind(behind),
+            Ok(Some(lag)) => DefragmentError::Behind(lag),
             Err(error) => DefragmentError::NotServing(error),
         };
         if Instant::now() >= deadline {
-            return Err(missing);
+            return Err(problem);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let after = client.status().await?;
     Ok((before.db_size, after.db_size))
 }
 
-/// By how many revisions the member is behind what it says of the cluster; `None` when that is
-/// little.
-async fn caught_up(client: &Client) -> Result<Option<u64>, NodeError> {
+/// Returns the number of revisions by which a member lags behind the cluster, or `None` if the lag
+/// is within [`MAX_LAG`].
+async fn revision_lag(client: &Client) -> Result<Option<u64>, NodeError> {
     let status = client.status().await?;
-    // A learner serves no linearizable read; its own revision must do.
-    let cluster = if status.learner { status.revision } else { client.current_revision().await? };
-    Ok(plan::behind(cluster, status.revision))
+    // A learner cannot serve linearizable reads, so use its own revision instead.
+    let cluster_revision =
+        if status.learner { status.revision } else { client.current_revision().await? };
+    Ok(plan::excessive_lag(cluster_revision, status.revision))
 }
 
-/// Compacts all but the last revisions. `None` when there is nothing to compact.
+/// Compacts etcd's history, keeping the configured number of recent revisions. Returns the revision
+/// that was compacted to, or `None` if there was nothing to compact.
 ///
 /// # Errors
-/// Those of a call to etcd.
+/// Fails if a request to etcd fails.
 pub async fn compact(
     client: &Client,
     config: &CompactConfig,
 ) -> Result<Option<Revision>, NodeError> {
-    let now = client.current_revision().await?;
-    let Some(at) = plan::compact_at(now, config.keep_revisions) else { return Ok(None) };
-    match client.maintenance().compact(at, false).await {
-        Ok(()) => Ok(Some(at)),
-        // It was compacted that far or further, by somebody else or the last time.
+    let current = client.current_revision().await?;
+    let Some(revision) = plan::compact_at(current, config.keep_revisions) else { return Ok(None) };
+    match client.maintenance().compact(revision, false).await {
+        Ok(()) => Ok(Some(revision)),
+        // Another client or an earlier run has already compacted to this revision or beyond.
         Err(NodeError::Revision { .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-// Asks all members of a cluster for their status, and connects to single ones.
+// Querying and connecting to the members of a cluster.
 
-/// Most members that are asked; etcd advises against more than seven.
+/// The maximum number of members to query. etcd recommends at most seven members.
 const MAX_MEMBERS: usize = 32;
 
-/// One member, as it was seen.
+/// A cluster member and the result of querying its status.
 #[derive(Debug, Clone)]
 pub struct MemberSeen {
-    /// Its id.
+    /// The member ID.
     pub id: MemberId,
-    /// Its name; empty when it has not started yet.
+    /// The member's name, which is empty if the member has not started yet.
     pub name: String,
-    /// Whether it is the one beside this agent.
+    /// Whether this is the local member, which runs next to this agent.
     pub own: bool,
-    /// Whether it votes, as far as is known.
+    /// Whether this is a voting member, according to the last known member list.
     pub voter: bool,
-    /// Where clients reach it.
+    /// The URLs at which the member serves clients.
     pub client_urls: Vec<String>,
-    /// What it said, or why it said nothing.
+    /// The state that the member reported, or the error from querying it.
     pub state: Result<MemberState, String>,
 }
 
 impl MemberSeen {
-    /// How it is reached.
+    /// Converts this entry to a [`Member`] that can be connected to. The peer URLs are left empty.
     #[must_use]
     pub fn member(&self) -> Member {
         Member {
@@ -266,53 +279,55 @@ impl MemberSeen {
     }
 }
 
-/// What a member said of itself.
+/// The state that a member reports in its status response.
 #[derive(Debug, Clone, Default)]
 pub struct MemberState {
-    /// Server version.
+    /// The etcd server version.
     pub version: String,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Whether it knows a leader, itself or another.
+    /// Whether the member reports a leader, which may be the member itself.
     pub knows_leader: bool,
-    /// Whether it does not vote.
+    /// Whether the member is a learner, which does not vote.
     pub learner: bool,
-    /// Bytes of the database file.
+    /// The size of the database file, in bytes.
     pub db_size: u64,
-    /// Bytes of it in use.
+    /// The number of bytes of the database file that are in use.
     pub db_size_in_use: u64,
-    /// Its revision.
+    /// The member's current revision.
     pub revision: Revision,
-    /// Errors that it reports.
+    /// The errors that the member reports.
     pub errors: Vec<String>,
-    /// The etcd cluster that it is of.
+    /// The ID of the etcd cluster that the member belongs to.
     pub cluster_id: ClusterId,
 }
 
-/// How all members are, and which alarms are raised.
+/// The status of all members of a cluster, and the active alarms.
 #[derive(Debug, Clone, Default)]
 pub struct Probe {
-    /// The members.
+    /// The members, each with its state or the error from querying it.
     pub members: Vec<MemberSeen>,
-    /// The alarms.
+    /// The active alarms.
     pub alarms: Vec<Alarm>,
 }
 
-/// Whether the cluster has quorum, as its members say.
+/// Determines from the members' responses whether the cluster has quorum. Returns `None` if no
+/// member responded.
 #[must_use]
 pub fn quorum_of(members: &[MemberSeen]) -> Option<Quorum> {
-    let answers = |member: &&MemberSeen| member.state.is_ok();
+    let has_responded = |member: &&MemberSeen| member.state.is_ok();
     let states = members.iter().filter_map(|member| member.state.as_ref().ok());
-    let leaders: Vec<bool> = states.map(|state| state.knows_leader).collect();
+    let reports_leader: Vec<bool> = states.map(|state| state.knows_leader).collect();
+
     let voices = Voices {
         voters: members.iter().filter(|member| member.voter).count(),
-        answering: members.iter().filter(|member| member.voter).filter(answers).count(),
-        leader: (!leaders.is_empty()).then(|| leaders.contains(&true)),
+        answering: members.iter().filter(|member| member.voter).filter(has_responded).count(),
+        leader: (!reports_leader.is_empty()).then(|| reports_leader.contains(&true)),
     };
     judge(Read::NotAsked, voices)
 }
 
-/// The members of a cluster, as the one beside us knows them.
+/// A handle for querying all members of a cluster, which are discovered through the local member.
 #[derive(Debug, Clone)]
 pub struct Members {
     options: ConnectOptions,
@@ -320,45 +335,59 @@ pub struct Members {
 }
 
 impl Members {
-    /// Through the member that these options lead to.
+    /// Creates a handle that uses `options` to connect to the local member.
     #[must_use]
     pub const fn through(options: ConnectOptions) -> Self {
         Self { options, metrics_url: None }
     }
 
-    /// Where the metrics of the member beside us are, when not at `/metrics` of its endpoint.
+    /// Sets the URL of the local member's metrics. `None` means `/metrics` on its client endpoint.
     #[must_use]
     pub fn with_metrics(self, url: Option<String>) -> Self {
         Self { metrics_url: url, ..self }
     }
 
-    /// Asks every member how it is, at the client URLs that it advertises, and our own at its
-    /// endpoint. What else cannot be asked is done without: where the list of members is not given,
-    /// `before` says who they are, and alarms are also reported by our own member.
+    /// Queries the status of every member, and the active alarms.
+    ///
+    /// The local member is queried at its configured endpoint, and the others at their advertised
+    /// client URLs. If the member list is unavailable, the members in `last_known` are queried. If
+    /// the alarm list is unavailable, the alarms are taken from the local member's status.
     ///
     /// # Errors
-    /// Those of asking our own member for its status; what others do is in their state.
-    pub async fn probe(&self, before: &[MemberSeen]) -> Result<Probe, NodeError> {
+    /// Fails if the local member's status cannot be read. Errors from other members are returned in
+    /// [`MemberSeen::state`].
+    pub async fn probe(&self, last_known: &[MemberSeen]) -> Result<Probe, NodeError> {
         let client = Client::connect(&self.options).await?;
-        let own = patient(&client, client.status()).await?;
-        let (alarms, members) =
-            tokio::join!(alarms(&client, &own), patient(&client, client.member_list(false)));
+        let local_status = with_timeout(&client, client.status()).await?;
+
+        let (alarms, members) = tokio::join!(
+            read_alarms(&client, &local_status),
+            with_timeout(&client, client.member_list(false))
+        );
         let members = match members {
-            // `etcd grpc-proxy` keeps the members to itself, and any of them answers through it.
-            Ok(members) if members.is_empty() => known(&[], &own),
+            // `etcd grpc-proxy` hides the member list, and forwards requests to any member.
+            Ok(members) if members.is_empty() => fallback_members(&[], &local_status),
             Ok(members) => members,
             Err(error) => {
                 tracing::debug!(%error, "cannot list the members; using the last known list");
-                known(before, &own)
+                fallback_members(last_known, &local_status)
             }
         };
-        let asked = members.into_iter().take(MAX_MEMBERS).map(|member| self.ask(member, &own));
-        Ok(Probe { members: join_all(asked).await, alarms })
+
+        let probes = members
+            .into_iter()
+            .take(MAX_MEMBERS)
+            .map(|member| self.probe_member(member, &local_status));
+        Ok(Probe { members: join_all(probes).await, alarms })
     }
 
-    async fn ask(&self, member: Member, own: &Status) -> MemberSeen {
-        let is_own = member.id == own.member_id;
-        let state = if is_own { Ok(state(own.clone())) } else { self.state_of(&member).await };
+    async fn probe_member(&self, member: Member, local_status: &Status) -> MemberSeen {
+        let is_own = member.id == local_status.member_id;
+        let state = if is_own {
+            Ok(state_from_status(local_status.clone()))
+        } else {
+            self.query_state(&member).await
+        };
         MemberSeen {
             id: member.id,
             name: member.name,
@@ -369,33 +398,39 @@ impl Members {
         }
     }
 
-    /// Asks members that were seen before, without the one beside us, which is silent for the
-    /// reason that is given.
-    pub async fn probe_others(&self, before: Vec<MemberSeen>, silence: &str) -> Vec<MemberSeen> {
-        let asked = before.into_iter().take(MAX_MEMBERS).map(|before| async move {
-            if before.own {
-                return MemberSeen { state: Err(silence.to_owned()), ..before };
+    /// Queries the members in `last_known` while the local member is unreachable. The local member
+    /// is not queried, and gets `local_error` as its state.
+    pub async fn probe_others(
+        &self,
+        last_known: Vec<MemberSeen>,
+        local_error: &str,
+    ) -> Vec<MemberSeen> {
+        let probes = last_known.into_iter().take(MAX_MEMBERS).map(|previous| async move {
+            if previous.own {
+                return MemberSeen { state: Err(local_error.to_owned()), ..previous };
             }
-            let state = self.state_of(&before.member()).await;
-            MemberSeen { state, ..before }
+            let state = self.query_state(&previous.member()).await;
+            MemberSeen { state, ..previous }
         });
-        join_all(asked).await
+        join_all(probes).await
     }
 
-    /// What a member says of itself. Why it says nothing becomes text here: what was seen is kept
-    /// and shown, and nobody decides by it.
-    async fn state_of(&self, member: &Member) -> Result<MemberState, String> {
-        self.status_of(member).await.map(state).map_err(|error| error.to_string())
+    /// Queries a member's state. An error is converted to text, because it is only stored and
+    /// displayed, and no decision depends on its type.
+    async fn query_state(&self, member: &Member) -> Result<MemberState, String> {
+        self.query_status(member).await.map(state_from_status).map_err(|error| error.to_string())
     }
 
-    async fn status_of(&self, member: &Member) -> Result<Status, ReachError> {
-        let asked = async {
+    /// Queries a member's status, and checks that the response is from that member.
+    async fn query_status(&self, member: &Member) -> Result<Status, ReachError> {
+        let query = async {
             let (client, _) = capture::reach(member, &self.options).await?;
             let status = client.status().await?;
             Ok::<_, ReachError>((client, status))
         };
-        let asked = tokio::time::timeout(PATIENCE, asked).await;
-        let (client, status) = asked.unwrap_or(Err(ReachError::Late))?;
+        let response = tokio::time::timeout(PATIENCE, query).await;
+        let (client, status) = response.unwrap_or(Err(ReachError::Late))?;
+
         if status.member_id == member.id {
             Ok(status)
         } else {
@@ -403,16 +438,16 @@ impl Members {
         }
     }
 
-    /// A connection to one member.
+    /// Connects to the given member.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Fails if the member is unreachable or is no longer in the cluster.
     pub async fn reach(&self, member: MemberId) -> Result<Client, ReachError> {
-        self.find(member).await.map(|(client, _, _)| client)
+        self.connect_with_options(member).await.map(|(client, _, _)| client)
     }
 
-    /// How many snapshots a member streams now, to any client; `None`, and a line for `debug`, when
-    /// its metrics cannot be read or do not say.
+    /// Returns the number of snapshots that a member is currently streaming to clients. Returns
+    /// `None` and logs a debug message if its metrics are unreadable or lack this count.
     pub async fn snapshot_streams(&self, member: MemberId) -> Option<u64> {
         let reason = match self.metrics(member).await.map(|metrics| metrics.snapshot_streams) {
             Ok(Some(count)) => return Some(count),
@@ -425,13 +460,13 @@ impl Members {
 
     /// Reads the Prometheus metrics of one member.
     pub(crate) async fn metrics(&self, member: MemberId) -> Result<Metrics, ReachError> {
-        let (_, options, url) = self.find(member).await?;
+        let (_, options, url) = self.connect_with_options(member).await?;
         Ok(Metrics::read(&options, url).await?)
     }
 
-    /// A connection to one member, how it was made, and where its metrics are when not at its
-    /// endpoint.
-    async fn find(
+    /// Connects to a member. Returns the client, the connection options that were used, and the
+    /// metrics URL if it differs from the default.
+    async fn connect_with_options(
         &self,
         member: MemberId,
     ) -> Result<(Client, ConnectOptions, Option<&str>), ReachError> {
@@ -439,8 +474,9 @@ impl Members {
         if client.status().await?.member_id == member {
             return Ok((client, self.options.clone(), self.metrics_url.as_deref()));
         }
+
         let members = client.member_list(false).await?;
-        match members.iter().find(|one| one.id == member) {
+        match members.iter().find(|listed| listed.id == member) {
             Some(member) => {
                 let (client, options) = capture::reach(member, &self.options).await?;
                 Ok((client, options, None))
@@ -450,41 +486,43 @@ impl Members {
     }
 }
 
-/// Waits for an answer no longer than [`PATIENCE`]: a member that hangs must be seen as one soon.
-async fn patient<T>(
+/// Waits at most [`PATIENCE`] for `request`, so that an unresponsive member is detected quickly.
+async fn with_timeout<T>(
     client: &Client,
-    answer: impl Future<Output = Result<T, NodeError>>,
+    request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NodeError> {
     let endpoint = client.endpoint().to_owned();
-    let late = |_| NodeError::Timeout { endpoint, call: "health check", after: PATIENCE };
-    tokio::time::timeout(PATIENCE, answer).await.map_err(late)?
+    let timeout_error = |_| NodeError::Timeout { endpoint, call: "health check", after: PATIENCE };
+    tokio::time::timeout(PATIENCE, request).await.map_err(timeout_error)?
 }
 
-/// The alarms, as all members agree on them; without a leader, as our own member reports them.
-async fn alarms(client: &Client, own: &Status) -> Vec<Alarm> {
-    let agreed = match own.leader {
-        Some(_) => patient(client, client.alarms()).await.ok(),
+/// Returns the cluster's active alarms. If there is no leader or the request fails, returns the
+/// alarms in the local member's status.
+async fn read_alarms(client: &Client, local_status: &Status) -> Vec<Alarm> {
+    let cluster_alarms = match local_status.leader {
+        Some(_) => with_timeout(client, client.alarms()).await.ok(),
         None => None,
     };
-    agreed.unwrap_or_else(|| capture::reported_alarms(own))
+    cluster_alarms.unwrap_or_else(|| capture::reported_alarms(local_status))
 }
 
-/// The members that were seen before, and our own.
-fn known(before: &[MemberSeen], own: &Status) -> Vec<Member> {
-    let mut members: Vec<Member> = before.iter().map(MemberSeen::member).collect();
-    if !members.iter().any(|member| member.id == own.member_id) {
+/// Returns the last known members plus the local member, for use when the member list is
+/// unavailable.
+fn fallback_members(last_known: &[MemberSeen], local_status: &Status) -> Vec<Member> {
+    let mut members: Vec<Member> = last_known.iter().map(MemberSeen::member).collect();
+    if !members.iter().any(|member| member.id == local_status.member_id) {
         members.push(Member {
-            id: own.member_id,
+            id: local_status.member_id,
             name: String::new(),
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
-            learner: own.learner,
+            learner: local_status.learner,
         });
     }
     members
 }
 
-fn state(status: Status) -> MemberState {
+fn state_from_status(status: Status) -> MemberState {
     MemberState {
         leader: status.is_leader(),
         knows_leader: status.leader.is_some(),

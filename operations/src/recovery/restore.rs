@@ -1,11 +1,13 @@
-//! Restores from a source to a receipt: opened, planned, carried out, each a state of its own.
+//! Restores a snapshot or a point in time into new data directories.
+//!
+//! A restore has three phases, each with its own type:
 //!
 //! ```text
 //! open, open_file ─▶ Opened
 //!     ─ plan ─▶ Planned ─ (preflight) ─ carry_out ─▶ receipt
 //! ```
-//! The engine decides and writes ([`etcdr_restore_engine`]); here its source is found, in a
-//! repository or a file, and its blocking work is kept off the threads that drive connections.
+//! [`etcdr_restore_engine`] plans the restore and writes the files. This module locates the source
+//! in a repository or a file, and keeps the engine's blocking work off the async threads.
 
 use std::io;
 use std::path::Path;
@@ -49,40 +51,45 @@ mod replay;
 mod revision;
 mod source;
 
-/// Blocking chunks of the plain snapshot file.
+/// A blocking iterator over the bytes of a decrypted and decompressed snapshot file.
 type Chunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
-/// A source that is ready to be planned for and to be read.
+/// A restore source that has been opened and inspected, and is ready for planning.
 pub struct Opened {
     source: Source,
     bytes: SourceBytes<Chunks>,
+    /// The highest revision that clients of the old cluster may have seen. The new cluster must
+    /// start above it.
     highest_seen: Option<Revision>,
+    /// The time at which the snapshot was taken, if known.
     taken_at: Option<DateTime<Utc>>,
     notices: Vec<Notice>,
+    /// The result of the WAL replay, if there was one.
     salvage: Option<Salvage>,
-    /// The file of `bytes`, if it was written for this restore.
-    temporary: Option<OutFile>,
+    /// The temporary file that `bytes` refers to, if it was written for this restore.
+    temporary_file: Option<OutFile>,
 }
 
-/// A restore that is decided, and whose source is ready to be read.
+/// A restore that has been planned and is ready to run.
 pub struct Planned {
     plan: Plan,
     bytes: SourceBytes<Chunks>,
-    temporary: Option<OutFile>,
+    temporary_file: Option<OutFile>,
 }
 
-/// Snapshots among which the one before a damaged one is looked for.
-const MOST_PASSED_OVER: usize = 1000;
+/// The maximum number of snapshots to search for the predecessor of a corrupt snapshot.
+const MAX_SNAPSHOTS_SEARCHED: usize = 1000;
 
-/// Revisions from here on are not believed: a cluster that writes a million times a second needs
-/// 70,000 years for them.
-const MOST_BELIEVED: i64 = i64::MAX / 4;
+/// Revisions at or above this limit are ignored as implausible. A cluster with a million writes per
+/// second would need 70,000 years to reach it.
+const MAX_PLAUSIBLE_REVISION: i64 = i64::MAX / 4;
 
-/// Opens a snapshot of a repository by its name. `memory` is what this machine has seen of it.
+/// Opens a snapshot in a repository by name. `memory` is this host's local state for the
+/// repository.
 ///
 /// # Errors
-/// [`Error`]: the snapshot is not there, its manifest cannot be used, or the image does not open
-/// with these keys.
+/// Fails if the snapshot does not exist, its manifest is unusable, or `identities` cannot decrypt
+/// its data.
 pub async fn open_snapshot(
     repository: &Repository,
     cluster: &ClusterName,
@@ -96,55 +103,63 @@ pub async fn open_snapshot(
 }
 
 /// Opens a resolved snapshot, and finds the revision that the new cluster must start above.
-async fn open_stored(finder: &Finder<'_>, snapshot: &StoredSnapshot) -> Result<Opened, Error> {
+async fn open_stored_snapshot(
+    finder: &Finder<'_>,
+    snapshot: &StoredSnapshot,
+) -> Result<Opened, Error> {
     let Finder { repository, cluster, identities, now, .. } = *finder;
     let manifest = repository.manifest(cluster, &snapshot.id).await?.manifest;
     let opened = open_image(repository, &manifest, identities).await?;
 
-    // Clients may have seen the revision of any snapshot, or of any archived change. A fault in
-    // the change archive is no reason to reject a snapshot.
+    // Clients may have seen the revision of any snapshot or archived change. An error in the change
+    // archive is ignored, because it must not prevent restoring a snapshot.
     let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
     let archive = Finder::new(repository, cluster, identities, now);
-    let last = archive.last_change().await.unwrap_or_default();
-    let highest_seen = highest.revision.max(last.map(|last| last.revision));
+    let last_change = archive.last_change().await.unwrap_or_default();
+    let highest_seen = highest.revision.max(last_change.map(|last_change| last_change.revision));
 
-    let later = last.filter(|last| {
+    let later_change = last_change.filter(|last_change| {
         snapshot.is_latest
-            && Some(last.cluster_id) == manifest.cluster_id
-            && last.revision > snapshot.id.revision()
+            && Some(last_change.cluster_id) == manifest.cluster_id
+            && last_change.revision > snapshot.id.revision()
     });
-    let notices =
-        [v2_keys_warning(&manifest), unproven(&highest), later.as_ref().map(newer_changes)];
+    let notices = [
+        v2_keys_warning(&manifest),
+        untrusted_revisions_notice(&highest),
+        later_change.as_ref().map(later_changes_notice),
+    ];
     let notices = notices.into_iter().flatten().collect();
     Ok(Opened { highest_seen, notices, ..opened })
 }
 
-fn newer_changes(last: &LastChange) -> Notice {
-    let at = last.at.format("%Y-%m-%d %H:%M:%S UTC");
+/// Returns a notice that the change archive has changes that are newer than the snapshot.
+fn later_changes_notice(last_change: &LastChange) -> Notice {
+    let time = last_change.at.format("%Y-%m-%d %H:%M:%S UTC");
     NoticeKind::RestoreLaterChanges.with(format!(
-        "The change archive contains later changes, up to revision {} ({at}). To include them, \
+        "The change archive contains later changes, up to revision {} ({time}). To include them, \
          restore `now` instead of `latest`.",
-        last.revision
+        last_change.revision
     ))
 }
 
-/// That revisions are listed which nothing bears out.
-fn unproven(highest: &Highest) -> Option<Notice> {
+/// Returns a notice if the listing has higher revisions that no usable manifest confirms.
+fn untrusted_revisions_notice(highest: &Highest) -> Option<Notice> {
     let count = highest.passed_over;
-    let rest = if highest.cut_short { "at least " } else { "" };
+    let qualifier = if highest.cut_short { "at least " } else { "" };
     (count > 0).then(|| {
         NoticeKind::RestoreUntrustedRevisions.with(format!(
-            "The revision bump ignores {rest}{} with a higher revision, because no usable \
+            "The revision bump ignores {qualifier}{} with a higher revision, because no usable \
              manifest confirms that revision. To set the bump yourself, pass --bump-revision N.",
             counted(count, "snapshot")
         ))
     })
 }
 
-/// The snapshot before one that turned out to be damaged: the next older one of its etcd cluster.
+/// Returns the snapshot to fall back to if `damaged` is corrupt: the next older snapshot of the
+/// same etcd cluster, if there is one.
 ///
 /// # Errors
-/// [`Error`]: the repository cannot be read.
+/// Fails if the repository cannot be read.
 pub async fn before(
     repository: &Repository,
     cluster: &ClusterName,
@@ -153,14 +168,15 @@ pub async fn before(
 ) -> Result<Option<SnapshotId>, Error> {
     let listing = repository.list(cluster).await?;
     let loaded = repository.manifest(cluster, damaged).await;
-    let whose = loaded.ok().and_then(|loaded| loaded.manifest.cluster_id);
-    let whose = whose.map_or_else(String::new, |id| format!("@{id}"));
-    let mut passed = false;
-    for back in 0..MOST_PASSED_OVER {
-        let name: SnapshotName = format!("latest~{back}{whose}").parse()?;
+    let cluster_id = loaded.ok().and_then(|loaded| loaded.manifest.cluster_id);
+    let suffix = cluster_id.map_or_else(String::new, |id| format!("@{id}"));
+
+    let mut is_past_damaged = false;
+    for offset in 0..MAX_SNAPSHOTS_SEARCHED {
+        let name: SnapshotName = format!("latest~{offset}{suffix}").parse()?;
         match repository.resolve_in(cluster, &listing, &name, now).await {
-            Ok(found) if passed => return Ok(Some(found.id)),
-            Ok(found) => passed = found.id == *damaged,
+            Ok(snapshot) if is_past_damaged => return Ok(Some(snapshot.id)),
+            Ok(snapshot) => is_past_damaged = snapshot.id == *damaged,
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
         }
@@ -168,24 +184,26 @@ pub async fn before(
     Ok(None)
 }
 
-/// Opens the image of a manifest that is known. Other snapshots of the cluster are not read.
+/// Opens the snapshot data that `manifest` describes, without reading any other snapshot.
 ///
 /// # Errors
-/// [`Error`]: the image is not there, or does not open with these keys, or is no snapshot.
+/// Fails if the snapshot data is missing or invalid, or if `identities` cannot decrypt it.
 pub async fn open_image(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
 ) -> Result<Opened, Error> {
     let image = repository.open_image(&manifest.image, identities).await?;
-    let (label, random) = (manifest.id.to_string(), image.random());
+    let label = manifest.id.to_string();
+    let reader = image.random();
     let expected = Expected {
         size: manifest.image.plain_size,
         sha256: manifest.image.plain_sha256,
         checked: Checked::ByReader,
     };
+
     let source =
-        spawn_blocking(move || Source::inspect(label, random, Some(expected), false)).await??;
+        spawn_blocking(move || Source::inspect(label, reader, Some(expected), false)).await??;
     Ok(Opened {
         taken_at: match manifest.kind {
             ImageKind::Full => Some(manifest.started_at),
@@ -195,11 +213,11 @@ pub async fn open_image(
     })
 }
 
-/// Opens the database of a moment of the archive, which was written for this. A restore may make it
-/// the new one, which [`SourceBytes::File`] tells.
+/// Opens the database that was written for a point in time in the change archive. The restore may
+/// move this file into place instead of copying it; see [`SourceBytes::File`].
 ///
 /// # Errors
-/// [`Error`]: the file or the repository cannot be read.
+/// Fails if the file or the repository cannot be read.
 pub async fn open_moment(
     repository: &Repository,
     cluster: &ClusterName,
@@ -210,11 +228,11 @@ pub async fn open_moment(
     let identities = Identities::none();
     let finder = Finder::new(repository, cluster, &identities, now);
     let warnings = base_warnings(&finder, moment).await?;
-    Ok(open_written(&finder, written, moment).await?.with_leading_notices(warnings))
+    Ok(open_written_moment(&finder, written, moment).await?.with_leading_notices(warnings))
 }
 
-/// Like [`open_moment`], without the warnings that the resolver returns.
-async fn open_written(
+/// Like [`open_moment`], but omits the warnings that the resolver already returns.
+async fn open_written_moment(
     finder: &Finder<'_>,
     written: &WrittenMoment,
     moment: &FoundMoment,
@@ -223,9 +241,11 @@ async fn open_written(
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
     let base = repository.manifest(cluster, &moment.base).await?.manifest;
-    let accounts =
+    let accounts_notice =
         older_accounts(moment, written)?.map(|text| NoticeKind::RestoreOlderAuth.with(text));
-    let (label, path) = (format!("@r{}", moment.revision), written.path());
+
+    let label = format!("@r{}", moment.revision);
+    let path = written.path();
     let expected = Expected {
         size: written.size,
         sha256: written.content,
@@ -233,10 +253,11 @@ async fn open_written(
     };
     let bytes = SourceBytes::File(path.clone());
     let inspect = move || Source::inspect(label, LocalFile::open(&path)?, Some(expected), false);
+
     Ok(Opened {
-        // Clients may have seen everything that the archive has.
+        // Clients may have seen any revision in the change archive.
         highest_seen: highest.revision.max(Some(moment.newest)),
-        notices: [accounts, unproven(&highest), v2_keys_warning(&base)]
+        notices: [accounts_notice, untrusted_revisions_notice(&highest), v2_keys_warning(&base)]
             .into_iter()
             .flatten()
             .collect(),
@@ -245,11 +266,13 @@ async fn open_written(
     })
 }
 
-/// The highest revision of the directories that a restore is to replace: clients may have seen it.
+/// Returns the highest revision in the data directories that a restore would replace. Clients may
+/// have seen this revision.
 #[must_use]
 pub fn highest_replaced(targets: &[Target]) -> Option<Revision> {
-    let old = |target: &Target| engine::old_member(&target.data_dir, target.wal_dir.as_deref());
-    targets.iter().filter_map(old).map(|old| old.revision).max()
+    let existing_member =
+        |target: &Target| engine::old_member(&target.data_dir, target.wal_dir.as_deref());
+    targets.iter().filter_map(existing_member).map(|member| member.revision).max()
 }
 
 impl Opened {
@@ -261,11 +284,11 @@ impl Opened {
             taken_at: None,
             notices: Vec::new(),
             salvage: None,
-            temporary: None,
+            temporary_file: None,
         }
     }
 
-    /// What the source holds, as far as a plan must know.
+    /// Returns the metadata of the source that is needed for planning.
     #[must_use]
     pub const fn source(&self) -> &Source {
         &self.source
@@ -290,7 +313,7 @@ impl Opened {
         self.notices.extend(notices);
     }
 
-    /// Adds warnings and notes before the others.
+    /// Inserts warnings and notes before the existing notices.
     #[must_use]
     pub fn with_leading_notices(mut self, notices: Vec<Notice>) -> Self {
         self.notices.splice(..0, notices);
@@ -309,86 +332,96 @@ impl Opened {
         self.add_notices([NoticeKind::NoteUnclassified.with(note)]);
     }
 
-    /// Decides what will be done. Nothing is written, and the targets are not read. What the
-    /// options leave open, the repository knows: the highest revision that the cluster had, and
-    /// when the snapshot was taken.
+    /// Plans the restore, without writing anything or reading the targets.
+    ///
+    /// The cluster's highest revision and the time of the snapshot come from the repository, unless
+    /// `options` has a higher revision or specifies a time.
     ///
     /// # Errors
-    /// [`Error::Engine`] for options that contradict one another or do not fit this source.
+    /// Returns [`Error::Engine`] if the options contradict each other or do not suit the source.
     pub fn plan(self, mut options: RestoreOptions) -> Result<Planned, Error> {
-        let Self { source, bytes, highest_seen, taken_at, mut notices, salvage, temporary } = self;
-        let mut believed = |whose: &str, seen: &Revision| {
-            let usable = seen.0 < MOST_BELIEVED;
-            if !usable {
+        let Self { source, bytes, highest_seen, taken_at, mut notices, salvage, temporary_file } =
+            self;
+
+        let mut check_plausible = |location: &str, revision: &Revision| {
+            let is_plausible = revision.0 < MAX_PLAUSIBLE_REVISION;
+            if !is_plausible {
                 notices.push(NoticeKind::RestoreImplausibleRevision.with(format!(
-                    "The revision bump ignores the implausibly high revision {seen} found in \
-                     {whose}."
+                    "The revision bump ignores the implausibly high revision {revision} found in \
+                     {location}."
                 )));
             }
-            usable
+            is_plausible
         };
         if let Bump::Auto { highest_seen: highest, .. } = &mut options.bump {
-            let seen = highest_seen.filter(|seen| believed("a snapshot manifest", seen));
-            *highest = highest.filter(|seen| believed("a data directory", seen)).max(seen);
+            let from_backups =
+                highest_seen.filter(|revision| check_plausible("a snapshot manifest", revision));
+            *highest = highest
+                .filter(|revision| check_plausible("a data directory", revision))
+                .max(from_backups);
         }
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
+
         let mut plan = plan::plan(RestoreRequest { source, options })?;
-        // First: they say whether this is the snapshot that was meant.
+        // These notices come first, because they show whether this is the intended snapshot.
         plan.report.prepend_notices(notices);
         plan.report.salvage = salvage;
-        Ok(Planned { plan, bytes, temporary })
+        Ok(Planned { plan, bytes, temporary_file })
     }
 }
 
 impl Planned {
-    /// What will be done.
+    /// Returns the description of the planned restore.
     #[must_use]
     pub const fn report(&self) -> &RestorePlan {
         &self.plan.report
     }
 
-    /// What would be done, of a plan that is not carried out.
+    /// Converts the plan into its description without running it, as for a dry run.
     #[must_use]
     pub fn into_report(self) -> RestorePlan {
         self.plan.report
     }
 
-    /// Whether an earlier run has done all of this, and no etcd has run on it since.
+    /// Returns `true` if an earlier run has already completed this restore, and etcd has not run on
+    /// the result since.
     #[must_use]
     pub fn is_carried_out(&self) -> bool {
         engine::is_carried_out(&self.plan)
     }
 
-    /// Checks whether the targets are free and have room, and changes nothing. Returns what a
-    /// person must know of the targets.
+    /// Checks that the targets are available and have enough disk space, without changing anything.
+    /// Returns the warnings and notes about the targets.
     ///
     /// # Errors
-    /// [`Error::Engine`] for a target that [`Planned::carry_out`] would refuse before it reads the
-    /// source.
+    /// Returns [`Error::Engine`] for a target that [`Planned::carry_out`] would reject before
+    /// reading the source.
     pub fn preflight(&self) -> Result<Remarks, Error> {
         Ok(engine::preflight(&self.plan)?)
     }
 
-    /// Carries the plan out on a blocking thread. `stop` ends it at the next chunk that is read or
-    /// written.
+    /// Runs the restore on a blocking thread. If `stop` is raised, the restore stops at the next
+    /// chunk that is read or written.
     ///
     /// # Errors
-    /// [`Error`] for a target that is in the way or too small, a source that is damaged, cut or not
-    /// the one that was planned with, and for a disk that fails. The target is untouched then.
+    /// Fails if a target is occupied or lacks disk space, if the source is corrupt, truncated or
+    /// different from the planned source, or if a disk fails. The target is then unchanged.
     pub async fn carry_out(
         self,
         clock: Arc<Clock>,
         progress: Arc<dyn Progress>,
         stop: &StopFlag,
     ) -> Result<RestoreReceipt, Error> {
-        let Self { plan, bytes, temporary } = self;
+        let Self { plan, bytes, temporary_file } = self;
         let bytes = match bytes {
             SourceBytes::Chunks(chunks) => SourceBytes::Chunks(stop.guard(chunks)),
             SourceBytes::File(path) => SourceBytes::File(path),
         };
         let progress = Stoppable { progress, stop: stop.clone() };
+
         let work = move || {
-            let _source_file = temporary;
+            // Keep the temporary file until the restore has finished.
+            let _source_file = temporary_file;
             engine::restore(&plan, bytes, &*clock, &progress)
         };
         Ok(spawn_blocking(work).await??)

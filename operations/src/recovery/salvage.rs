@@ -1,10 +1,10 @@
-//! Recovers the last writes of a stopped member from its data directory, even a damaged one.
+//! Recovers the last writes of a stopped member from its data directory, even if it is corrupt.
 //!
 //! ```text
 //! choose a base ─▶ replay the WAL ─▶ compare with the backups ─▶ report
 //! ```
-//! [`assess`] and [`add_advice`] only read. [`crate::recovery::restore::open_with_replay`] builds the
-//! database.
+//! The *base* is the database on which the WAL is replayed. [`assess`] and [`add_advice`] only read
+//! the directory. [`open_with_replay`](crate::restore::open_with_replay) builds the new database.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 pub use crate::Error;
 use crate::snapshots::resolve::Resolver;
 use backups::Backups;
-use choice::Choice;
+use choice::BaseSelection;
 use member_dir::MemberDir;
 
 mod advice;
@@ -27,54 +27,57 @@ pub(crate) mod choice;
 pub(crate) mod member_dir;
 pub(crate) mod notices;
 
-/// How to replay a WAL. The default uses the directory's own WAL and only its own intact data.
+/// Options for replaying a WAL. By default, only the directory's own WAL and intact data are used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplayOptions {
-    /// A WAL directory, or the data directory that contains it. A snapshot needs it; for a data
-    /// directory it replaces `member/wal`.
+    /// A WAL directory, or a data directory that contains one. It is required to replay on a
+    /// snapshot. For a data directory, it is used instead of `member/wal`.
     pub wal: Option<PathBuf>,
-    /// Whether a WAL with the cluster's whole history may be replayed on an empty database.
+    /// Whether a WAL that contains the cluster's entire history may be replayed on an empty
+    /// database.
     pub allow_empty_base: bool,
-    /// Whether the readable records of a corrupt database may be used if nothing recovers more.
+    /// Whether to use the readable records of a corrupt database if no other base recovers more.
     pub allow_data_loss: bool,
 }
 
-/// What a data directory yields without a backup.
+/// A summary of the data that can be recovered from a data directory without a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assessment {
-    /// The owner of the WAL and its last term and index, if any of it is readable.
+    /// The WAL's owner, last term and last index, or `None` if no part of the WAL is readable.
     pub wal: Option<WalPosition>,
     /// The best base and the result of the replay, or `None` if no base is usable.
     pub salvage: Option<Salvage>,
-    /// The bases that cannot be used.
+    /// The bases that cannot be used, with the reasons.
     pub rejected_bases: Vec<RejectedBase>,
-    /// The highest revision on any page of the database, if it is corrupt. Without one,
-    /// [`ReplayOptions::allow_data_loss`] recovers nothing.
+    /// The highest revision on any page of the database, if the database is corrupt. If this is
+    /// `None`, [`ReplayOptions::allow_data_loss`] recovers nothing.
     pub newest_readable_revision: Option<Revision>,
-    /// What a restore would report as uncertain or lost.
+    /// The notices about uncertain or lost data that a restore would report.
     pub notices: Vec<Notice>,
 }
 
 impl Assessment {
-    fn of(choice: &Choice) -> Self {
-        let salvage = choice.report();
-        let notices = salvage.iter().flat_map(|salvage| notices::of_replay(salvage, &choice.wal));
+    fn from_selection(selection: &BaseSelection) -> Self {
+        let salvage = selection.report();
+        let notices =
+            salvage.iter().flat_map(|salvage| notices::for_replay(salvage, &selection.wal));
         Self {
-            wal: choice.wal.position(),
+            wal: selection.wal.position(),
             notices: notices.collect(),
             salvage,
-            rejected_bases: choice.rejected.clone(),
-            newest_readable_revision: choice.newest_readable_revision,
+            rejected_bases: selection.rejected.clone(),
+            newest_readable_revision: selection.newest_readable_revision,
         }
     }
 }
 
-/// Checks a data directory and replays its WAL without writing to it. It reads the whole database,
-/// and may use a temporary file of about the size of the WAL in `scratch`.
+/// Determines how much can be recovered from a data directory by replaying its WAL, without writing
+/// to the directory. Reads the whole database, and may create a temporary file in `scratch` that is
+/// about as large as the WAL.
 ///
 /// # Errors
 /// Fails if etcd is running on the directory, or if a file cannot be read for a reason other than
-/// damage.
+/// corruption.
 pub async fn assess(
     data_dir: &Path,
     options: &ReplayOptions,
@@ -82,14 +85,15 @@ pub async fn assess(
     progress: &Arc<dyn Progress>,
 ) -> Result<Assessment, Error> {
     let dir = MemberDir::new(data_dir, options.wal.as_deref());
-    Ok(Assessment::of(&choose(&dir, options, scratch, progress).await?))
+    Ok(Assessment::from_selection(&select_base(&dir, options, scratch, progress).await?))
 }
 
-/// Adds the command that recovers the most from a data directory and the configured repository to
-/// the directory's report, unless etcd is running on it.
+/// Adds advice to a data directory's inspection report: the command that recovers the most data
+/// from the directory and the configured repository. Does nothing if etcd is running on the
+/// directory.
 ///
 /// # Errors
-/// Fails if a file cannot be read for a reason other than damage.
+/// Fails if a file cannot be read for a reason other than corruption.
 pub async fn add_advice(
     resolver: &Resolver<'_>,
     report: &mut InspectReport,
@@ -103,35 +107,40 @@ pub async fn add_advice(
     }
 
     let options = ReplayOptions { allow_empty_base: true, ..ReplayOptions::default() };
-    let choice = choose(&dir, &options, &resolver.scratch, &resolver.progress).await?;
-    let assessment = Assessment::of(&choice);
+    let selection = select_base(&dir, &options, &resolver.scratch, &resolver.progress).await?;
+    let assessment = Assessment::from_selection(&selection);
     let backups = Backups::find(resolver, assessment.wal.map(|wal| wal.cluster_id)).await;
 
-    let summary = backups.map(|backups| backups.map(|backups| backups.summary(&choice.wal)));
+    let summary = backups.map(|backups| backups.map(|backups| backups.summary(&selection.wal)));
     let is_complete = assessment.salvage.as_ref().is_some_and(|salvage| salvage.stop.is_none());
     let next = advice::next_step(&dir, report.ok && is_complete, &assessment, &summary);
 
-    // The standard advice for damage assumes a snapshot, and a live cluster to take another from.
-    for finding in report.findings.iter_mut().filter(|found| found.severity == Severity::Damage) {
+    // Replace the standard advice for corruption, which assumes that the file is a snapshot and
+    // that a live cluster can provide a new one.
+    for finding in report.findings.iter_mut().filter(|finding| finding.severity == Severity::Damage)
+    {
         finding.advice = next.to_string();
         finding.commands = next.commands().cloned().collect();
     }
+
     let (next, next_parts) = next.into_fields();
     let Assessment { wal, salvage, .. } = assessment;
     report.advice = Some(SalvageAdvice { wal, salvage, next, next_parts });
     Ok(())
 }
 
-pub(crate) async fn choose(
+/// Selects the best base in a data directory and replays the WAL on it, on a blocking thread.
+pub(crate) async fn select_base(
     dir: &MemberDir,
     options: &ReplayOptions,
     scratch: &Path,
     progress: &Arc<dyn Progress>,
-) -> Result<Choice, Error> {
+) -> Result<BaseSelection, Error> {
     let dir = dir.clone();
     let allow_empty_base = options.allow_empty_base;
     let scratch = scratch.to_owned();
     let progress = Arc::clone(progress);
-    let choose = move || Choice::of_directory(&dir, allow_empty_base, &scratch, progress.as_ref());
-    Ok(spawn_blocking(choose).await??)
+    let select =
+        move || BaseSelection::from_directory(&dir, allow_empty_base, &scratch, progress.as_ref());
+    Ok(spawn_blocking(select).await??)
 }

@@ -4,9 +4,10 @@
 //! ```text
 //! choose_point ─▶ read_objects ─▶ (file) ─▶ preflight ─▶ receipt ─▶ carry_out ─▶ confirm
 //! ```
-//! A write to etcd bypasses the API server's validation and allocators, and controllers react to it
-//! at once. So `live` reads the related objects, the pure rules in `preflight` give each object a
-//! verdict, and `schedule` orders the writes. [`undo`] reverts them from the receipt.
+//! A write to etcd bypasses the API server's validation and allocators, and controllers react to
+//! the write immediately. To make the writes safe, `live` reads the related objects, the pure rules
+//! in `preflight` give each object a verdict, and `schedule` orders the writes. [`undo`] reverts
+//! the writes that are recorded in a receipt.
 
 use bytes::Bytes;
 use etcdr_schemas::report::UnreadRevisions;
@@ -41,65 +42,67 @@ pub use source::read_objects;
 pub use undo::{UndoOptions, undo};
 pub use write::Outcome;
 
-/// Concurrent requests to etcd.
-const CONCURRENCY: usize = 32;
+/// The maximum number of concurrent requests to etcd.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
-/// The objects of a recovery point.
+/// The objects that were read from a recovery point for an undelete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Objects {
     /// The name of the recovery point.
     pub from: String,
-    /// The objects.
+    /// The requested objects and their dependencies.
     pub all: Vec<Object>,
     /// The revisions that are unreadable because of corruption.
     pub unread: Vec<UnreadRevisions>,
-    /// The requested names that match nothing.
+    /// The requested names that match no key in the recovery point.
     pub not_found: Vec<String>,
-    /// Identifies the cluster that was backed up.
+    /// The data that identifies the cluster that was backed up.
     pub identity: SourceIdentity,
 }
 
 impl Objects {
-    /// Returns whether any object was requested by its own name.
+    /// Returns `true` if any object was requested by name, rather than by kind, namespace or
+    /// prefix.
     #[must_use]
     pub fn has_individual_names(&self) -> bool {
         self.all.iter().any(|object| object.origin == Origin::Name)
     }
 }
 
-/// A key with the value that it had.
+/// An etcd key and its value at the recovery point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// Its key.
+    /// The etcd key.
     pub key: Bytes,
+    /// The value as etcd stored it, which may be encrypted at rest.
     value: Bytes,
     origin: Origin,
 }
 
 impl Object {
-    /// Returns whether the object is skipped in any case, so that its value was not read.
+    /// Returns `true` if the object's value was not read, because the object is always skipped.
     #[must_use]
     pub fn is_omitted(&self) -> bool {
         self.origin == Origin::Omitted
     }
 
-    /// Estimates the memory of an object from the length of its key and value.
-    const fn weight(bytes: usize) -> usize {
-        bytes + 512
+    /// Estimates the memory that an object uses, given the total length of its key and value.
+    const fn estimated_memory_bytes(payload_bytes: usize) -> usize {
+        payload_bytes + 512
     }
 }
 
-/// Why an object is part of a request. Transfer files store these numbers.
+/// The reason why an object is part of a request. The file format stores the discriminants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A requested object needs it: a namespace, a CRD, or a claim of a StatefulSet.
+    /// A namespace, a CRD or a StatefulSet's PersistentVolumeClaim that a requested object needs.
     Dependency = 0,
-    /// Its kind was requested, or all kinds were.
+    /// The object's kind was requested, or all kinds were.
     Kind = 1,
-    /// It was requested by name.
+    /// The object was requested by name.
     Name = 2,
-    /// It is in a requested namespace, or under a prefix that spans kinds.
+    /// The object is in a requested namespace, or under a prefix that spans several kinds.
     Bulk = 3,
-    /// Like `Bulk`, but already known to be skipped. It has no value.
+    /// Like `Bulk`, but Kubernetes manages the object, so it is skipped and its value is not read.
     Omitted = 4,
 }

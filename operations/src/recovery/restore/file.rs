@@ -1,4 +1,4 @@
-//! Files and directories that people bring, as sources of a restore.
+//! Opens local files, data directories and external snapshots as restore sources.
 
 use std::path::{Path, PathBuf};
 
@@ -14,20 +14,21 @@ use super::{Chunks, Error, Opened};
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::{database_path, wal_notices};
 
-/// Opens a snapshot file, a copy of `member/snap/db`, plain or packed, or the data directory of a
-/// stopped member. With `skip_hash_check`, the digest at its end is not believed.
+/// Opens a snapshot file or a copy of `member/snap/db`, either of which may be compressed, or the
+/// data directory of a stopped member. If `skip_hash_check` is set, the checksum at the end of the
+/// file is ignored.
 ///
 /// # Errors
-/// [`Error`]: the file cannot be read, or is no snapshot; an etcd runs on the directory.
+/// Fails if the file cannot be read or is not a snapshot, or if etcd is running on the directory.
 pub async fn open_file(path: PathBuf, skip_hash_check: bool) -> Result<Opened, Error> {
     open_file_with(path, skip_hash_check, Identities::none()).await
 }
 
-/// Opens a file as [`open_file`] does, also one that is encrypted with age, such as an image of a
-/// repository that is gone.
+/// Like [`open_file`], but also opens files that are encrypted with age, such as snapshot data from
+/// a repository that no longer exists.
 ///
 /// # Errors
-/// As [`open_file`], and when none of the identities opens it.
+/// Fails in the same cases as [`open_file`], and if none of `identities` can decrypt the file.
 pub async fn open_file_with(
     path: PathBuf,
     skip_hash_check: bool,
@@ -35,46 +36,51 @@ pub async fn open_file_with(
 ) -> Result<Opened, Error> {
     let database = database_path(path.clone())?;
     let label = database.display().to_string();
-    let mut opened = open_as(database.clone(), label, skip_hash_check, identities).await?;
+    let mut opened = open_with_label(database.clone(), label, skip_hash_check, identities).await?;
 
-    let left_out = spawn_blocking(move || wal_notices(&path)).await?;
-    opened.add_notices(left_out.into_iter().map(Notice::into_warning));
+    let wal_warnings = spawn_blocking(move || wal_notices(&path)).await?;
+    opened.add_notices(wal_warnings.into_iter().map(Notice::into_warning));
     opened.add_notices(v2_keys_beside(&database));
     Ok(opened)
 }
 
-/// Opens a member's database without looking at its WAL.
+/// Opens a member's database and ignores its WAL.
 pub(super) async fn open_database(path: PathBuf, label: String) -> Result<Opened, Error> {
-    open_as(path, label, false, Identities::none()).await
+    open_with_label(path, label, false, Identities::none()).await
 }
 
-async fn open_as(
+async fn open_with_label(
     path: PathBuf,
     label: String,
     skip_hash_check: bool,
     identities: Identities,
 ) -> Result<Opened, Error> {
-    let (inspected, keys) = (path.clone(), identities.clone());
-    let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
+    let inspect_path = path.clone();
+    let inspect_identities = identities.clone();
+    let inspect = move || inspect_file(label, &inspect_path, skip_hash_check, &inspect_identities);
     let source = spawn_blocking(inspect).await??;
+
     let chunks: Chunks = Box::new(unpack::open_with(&path, &identities)?);
     Ok(Opened::new(source, SourceBytes::Chunks(chunks)))
 }
 
-/// Opens a file of a repository of files, under its id. It can be read also when `fetched` is gone.
+/// Opens an external snapshot, labeled with its snapshot ID. The source remains readable after
+/// `fetched` is dropped.
 ///
 /// # Errors
-/// As [`open_file`].
+/// Fails in the same cases as [`open_file`].
 pub async fn open_fetched(fetched: &FetchedFile, skip_hash_check: bool) -> Result<Opened, Error> {
     let mut opened = open_file(fetched.path(), skip_hash_check).await?;
+
     let file = &fetched.file.facts;
     let id = SnapshotId::new(file.id.time(), opened.source.facts.revision, file.id.nonce());
-    (opened.source.label, opened.taken_at) = (id.to_string(), file.taken_at);
+    opened.source.label = id.to_string();
+    opened.taken_at = file.taken_at;
     Ok(opened)
 }
 
-/// A plain file is read at random; an archive must be read through once, here, and once more by the
-/// restore.
+/// Reads the metadata of a snapshot file. A plain file is read with random access. A compressed or
+/// encrypted file must be read in full, both here and again during the restore.
 fn inspect_file(
     label: String,
     path: &Path,

@@ -1,4 +1,4 @@
-//! Opens the source of a restore with a member's WAL replayed on it.
+//! Opens a restore source and replays a member's WAL on top of it.
 
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
@@ -25,20 +25,21 @@ use super::{Opened, open_source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
 use crate::recovery::salvage::backups::Backups;
-use crate::recovery::salvage::choice::Choice;
+use crate::recovery::salvage::choice::BaseSelection;
 use crate::recovery::salvage::member_dir::MemberDir;
-use crate::recovery::salvage::{ReplayOptions, choose, notices};
+use crate::recovery::salvage::{ReplayOptions, notices, select_base};
 use crate::snapshots::resolve::{Resolver, Source};
 
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// Opens a source like [`open_source`], and replays a WAL on it: a data directory's own, or the one
-/// that `options` name. `new_file` creates temporary files, ideally on the target's file system.
+/// Opens a source like [`open_source`], and replays a WAL on it. The WAL is either the data
+/// directory's own or the one that `options` specifies. `new_file` creates temporary files, ideally
+/// on the target's file system.
 ///
-/// The plan reports the outcome in its field `salvage`, and anything that is lost as a warning.
+/// The plan reports the outcome in its `salvage` field, and reports any lost data as a warning.
 ///
 /// # Errors
-/// Fails if etcd is running on the directory, if it has no usable base
+/// Fails if etcd is running on the directory, if the directory has no usable base database
 /// ([`EngineError::NoBase`]), or if the WAL does not continue the snapshot
 /// ([`EngineError::WalMismatch`]).
 pub async fn open_with_replay(
@@ -48,7 +49,7 @@ pub async fn open_with_replay(
     options: &ReplayOptions,
     new_file: &MakeFile<'_>,
 ) -> Result<(Opened, Option<BuiltMoment>), Error> {
-    let job = Job { resolver, new_file };
+    let job = ReplayJob { resolver, new_file };
     let opened = match (source, &options.wal) {
         (Source::DataDirectory(path), wal) => {
             job.open_directory(&MemberDir::new(&path, wal.as_deref()), options).await?
@@ -63,7 +64,9 @@ pub async fn open_with_replay(
             let (snapshot, _) = open_source(resolver, source, false).await?;
             job.open_snapshot(snapshot, &MemberDir::new(wal, Some(wal))).await?
         }
-        (Source::File(path), None) if options.allow_data_loss && job.is_corrupt(&path).await? => {
+        (Source::File(path), None)
+            if options.allow_data_loss && job.is_corrupt_but_readable(&path).await? =>
+        {
             job.open_readable_records(&path, Survey::default(), Vec::new()).await?
         }
         (source, None) => return open_source(resolver, source, skip_hash_check).await,
@@ -71,49 +74,54 @@ pub async fn open_with_replay(
     Ok((opened, None))
 }
 
-struct Job<'a> {
+/// The context shared by the steps of a replay.
+struct ReplayJob<'a> {
     resolver: &'a Resolver<'a>,
     new_file: &'a MakeFile<'a>,
 }
 
-impl Job<'_> {
+impl ReplayJob<'_> {
+    /// Opens a data directory, using the base database that recovers the most data.
     async fn open_directory(
         &self,
         dir: &MemberDir,
         options: &ReplayOptions,
     ) -> Result<Opened, Error> {
         if !dir.wal.exists() && dir.snap_dbs().is_empty() {
-            // Report a directory that is no data directory at all as such.
+            // If this is not a data directory at all, fail with the error for the missing database.
             LocalFile::open(&dir.database)?;
         }
-        let scratch = self.scratch()?;
-        let choice = choose(dir, options, &scratch, &self.resolver.progress).await?;
 
-        let reached = choice.replay.as_ref().map(|replay| replay.report().revision);
-        let records_get_further = choice.newest_readable_revision > reached;
-        let mut opened = if options.allow_data_loss && records_get_further {
-            let wal = choice.wal;
-            self.open_readable_records(&dir.database, wal, choice.rejected).await?
+        let scratch = self.scratch_dir()?;
+        let selection = select_base(dir, options, &scratch, &self.resolver.progress).await?;
+
+        let replayed_revision = selection.replay.as_ref().map(|replay| replay.report().revision);
+        let records_recover_more = selection.newest_readable_revision > replayed_revision;
+        let mut opened = if options.allow_data_loss && records_recover_more {
+            let wal = selection.wal;
+            self.open_readable_records(&dir.database, wal, selection.rejected).await?
         } else {
-            self.open_choice(choice, dir, dir.path.display().to_string(), scratch).await?
+            self.open_replay_result(selection, dir, dir.path.display().to_string(), scratch).await?
         };
 
         let dir = dir.clone();
-        opened
-            .add_notices(spawn_blocking(move || v2_keys_warning(&dir.path, Some(&dir.wal))).await?);
+        let v2_warning = spawn_blocking(move || v2_keys_warning(&dir.path, Some(&dir.wal))).await?;
+        opened.add_notices(v2_warning);
         Ok(opened)
     }
 
+    /// Replays the WAL in `dir` on a snapshot.
     async fn open_snapshot(&self, snapshot: Opened, dir: &MemberDir) -> Result<Opened, Error> {
         let Opened { source, bytes, highest_seen, mut notices, .. } = snapshot;
         let mut copy = (self.new_file)()?;
         let scratch = copy.dir().to_owned();
 
-        // The replay reads the snapshot several times, so it gets a verified local copy.
-        let job = (dir.clone(), scratch.clone(), Arc::clone(&self.resolver.progress));
+        // The replay reads the snapshot several times, so it works on a verified local copy.
+        let replay_dir = dir.clone();
+        let replay_scratch = scratch.clone();
+        let progress = Arc::clone(&self.resolver.progress);
         let replay = move || {
-            let (dir, scratch, progress) = job;
-            dir.require_stopped()?;
+            replay_dir.require_stopped()?;
             let path = match bytes {
                 SourceBytes::File(path) => path,
                 SourceBytes::Chunks(chunks) => {
@@ -121,64 +129,66 @@ impl Job<'_> {
                     copy.now_at()
                 }
             };
-            Choice::of_snapshot(&path, &dir, &scratch, progress.as_ref())
+            BaseSelection::from_snapshot(&path, &replay_dir, &replay_scratch, progress.as_ref())
         };
-        let choice = spawn_blocking(replay).await??;
+        let selection = spawn_blocking(replay).await??;
 
-        let mut opened = self.open_choice(choice, dir, source.label, scratch).await?;
+        let mut opened = self.open_replay_result(selection, dir, source.label, scratch).await?;
         opened.highest_seen = opened.highest_seen.max(highest_seen);
-        // The comparison with the backups has replaced this note.
+        // The comparison with the backups has already reported any later changes.
         notices.retain(|notice| !notice.is(NoticeKind::RestoreLaterChanges));
         Ok(opened.with_leading_notices(notices))
     }
 
-    /// Compares a replay with the backups, and writes its database.
-    async fn open_choice(
+    /// Checks a replay against the backups, then writes and opens the resulting database.
+    async fn open_replay_result(
         &self,
-        mut choice: Choice,
+        mut selection: BaseSelection,
         dir: &MemberDir,
         label: String,
         scratch: PathBuf,
     ) -> Result<Opened, Error> {
-        let no_base = |choice: &Choice| EngineError::NoBase {
+        let no_base_error = |selection: &BaseSelection| EngineError::NoBase {
             path: dir.path.clone(),
-            reason: notices::rejections(&choice.rejected),
-            has_readable_records: choice.newest_readable_revision.is_some(),
+            reason: notices::format_rejections(&selection.rejected),
+            has_readable_records: selection.newest_readable_revision.is_some(),
         };
-        let mut replay = choice.replay.take().ok_or_else(|| no_base(&choice))?;
+        let mut replay = selection.replay.take().ok_or_else(|| no_base_error(&selection))?;
 
-        let mut unchecked = Vec::new();
-        let backups = self.find_backups(&choice.wal, &mut unchecked).await;
+        let mut unchecked_notices = Vec::new();
+        let backups = self.find_backups(&selection.wal, &mut unchecked_notices).await;
         let mut is_contradicted = Ok(false);
         if let Some(backups) = &backups {
             (replay, is_contradicted) = backups.check_uncommitted(replay).await?;
         }
-        choice.replay = Some(replay);
+        selection.replay = Some(replay);
         match is_contradicted {
             Ok(false) => {}
             Ok(true) => {
                 let progress = Arc::clone(&self.resolver.progress);
-                let again = move || choice.without_uncommitted(&scratch, progress.as_ref());
-                choice = spawn_blocking(again).await??;
+                let replay_committed =
+                    move || selection.without_uncommitted(&scratch, progress.as_ref());
+                selection = spawn_blocking(replay_committed).await??;
             }
-            Err(error) => unchecked.push(notices::backups_unchecked(&error)),
+            Err(error) => unchecked_notices.push(notices::backups_unchecked(&error)),
         }
 
-        let salvage = choice.report();
+        let salvage = selection.report();
         let (salvage, replay) =
-            salvage.zip(choice.replay.take()).ok_or_else(|| no_base(&choice))?;
+            salvage.zip(selection.replay.take()).ok_or_else(|| no_base_error(&selection))?;
         let mut opened = if salvage.base == SalvageBase::Database && !replay.has_changes() {
             open_database(dir.database.clone(), label).await?
         } else {
             let write = move |out, progress: &dyn Progress| Replay::write(replay, out, progress);
-            let (file, content) = self.write(write).await?;
-            open_written(file, content, label).await?
+            let (file, content) = self.write_temporary_file(write).await?;
+            open_written_database(file, content, label).await?
         };
-        opened.add_notices(notices::of_replay(&salvage, &choice.wal));
-        opened.add_notices(unchecked);
+        opened.add_notices(notices::for_replay(&salvage, &selection.wal));
+        opened.add_notices(unchecked_notices);
         Ok(with_salvage(opened, salvage, backups.as_ref()))
     }
 
+    /// Copies the readable records of a corrupt database to a new database, and opens that.
     async fn open_readable_records(
         &self,
         database: &Path,
@@ -188,7 +198,7 @@ impl Job<'_> {
         let path = database.to_owned();
         let write =
             move |out, progress: &dyn Progress| write_readable_records(&path, out, progress);
-        let (file, records) = self.write(write).await?;
+        let (file, records) = self.write_temporary_file(write).await?;
 
         let message = "replaying later entries on an incomplete database could produce different \
                        results from those that etcd produced";
@@ -206,19 +216,21 @@ impl Job<'_> {
         };
 
         let mut opened =
-            open_written(file, records.content, database.display().to_string()).await?;
-        opened.add_notices(notices::of_readable_records(&salvage, &records));
+            open_written_database(file, records.content, database.display().to_string()).await?;
+        opened.add_notices(notices::for_readable_records(&salvage, &records));
         let backups = self.find_backups(&wal, &mut opened.notices).await;
         Ok(with_salvage(opened, salvage, backups.as_ref()))
     }
 
-    /// Returns whether a plain database file is corrupt and has readable records.
-    async fn is_corrupt(&self, path: &Path) -> Result<bool, Error> {
+    /// Returns `true` if `path` is an uncompressed database that is corrupt but has readable
+    /// records.
+    async fn is_corrupt_but_readable(&self, path: &Path) -> Result<bool, Error> {
         if !unpack::is_plain(path)? {
             return Ok(false);
         }
+
         let path = path.to_owned();
-        let scratch = self.scratch()?;
+        let scratch = self.scratch_dir()?;
         let progress = Arc::clone(&self.resolver.progress);
         let check = move || {
             let base = Base::open(SalvageBase::Database, &path, &scratch);
@@ -234,25 +246,31 @@ impl Job<'_> {
         Ok(spawn_blocking(check).await??)
     }
 
-    /// A repository that cannot be read must not prevent a salvage, so a failure is only a notice.
+    /// Finds the backups of the cluster that the WAL belongs to. Errors are only added to
+    /// `notices`, because an unreadable repository must not prevent a salvage.
     async fn find_backups(&self, wal: &Survey, notices: &mut Vec<Notice>) -> Option<Backups> {
         let cluster_id = wal.position()?.cluster_id;
-        let found = Box::pin(Backups::find(self.resolver, Some(cluster_id))).await;
-        let backups =
-            found.inspect_err(|error| notices.push(notices::backups_unchecked(error))).ok()??;
+        let backups = match Box::pin(Backups::find(self.resolver, Some(cluster_id))).await {
+            Ok(backups) => backups?,
+            Err(error) => {
+                notices.push(notices::backups_unchecked(&error));
+                return None;
+            }
+        };
+
         notices.extend(backups.archive_error().map(notices::backups_unchecked));
         Some(backups)
     }
 
-    /// Returns the directory of the temporary files.
-    fn scratch(&self) -> Result<PathBuf, Error> {
+    /// Returns the directory in which temporary files are created.
+    fn scratch_dir(&self) -> Result<PathBuf, Error> {
         Ok((self.new_file)()?.dir().to_owned())
     }
 
-    /// Runs a blocking writer on a new temporary file.
-    async fn write<T: Send + 'static>(
+    /// Creates a temporary file, and fills it by calling `write` on a blocking thread.
+    async fn write_temporary_file<T: Send + 'static>(
         &self,
-        write: impl FnOnce(Output, &dyn Progress) -> Written<T> + Send + 'static,
+        write: impl FnOnce(BufferedOutFile, &dyn Progress) -> WriteResult<T> + Send + 'static,
     ) -> Result<(OutFile, T), Error> {
         let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, (self.new_file)()?);
         let progress = Arc::clone(&self.resolver.progress);
@@ -266,11 +284,12 @@ impl Job<'_> {
     }
 }
 
-type Output = BufWriter<OutFile>;
-type Written<T> = Result<(Output, T), EngineError>;
+type BufferedOutFile = BufWriter<OutFile>;
+type WriteResult<T> = Result<(BufferedOutFile, T), EngineError>;
 
-/// Opens a database that this process has written. A restore can take it over without copying.
-async fn open_written(
+/// Opens a database that this process has written. A restore can move it into place without
+/// copying.
+async fn open_written_database(
     file: OutFile,
     content: Sha256Digest,
     label: String,
@@ -278,20 +297,22 @@ async fn open_written(
     let path = file.now_at();
     let size = path.metadata()?.len();
     let expected = Expected { size, sha256: content, checked: Checked::ByWriter(History::All) };
+
     let image = LocalFile::open(&path)?;
     let source =
         spawn_blocking(move || Image::inspect(label, image, Some(expected), false)).await??;
-    Ok(Opened { temporary: Some(file), ..Opened::new(source, SourceBytes::File(path)) })
+    Ok(Opened { temporary_file: Some(file), ..Opened::new(source, SourceBytes::File(path)) })
 }
 
-/// Adds the report, and a warning if the backups have later revisions.
+/// Attaches the salvage report to `opened`, with a warning if the backups have later revisions.
 fn with_salvage(mut opened: Opened, salvage: Salvage, backups: Option<&Backups>) -> Opened {
     let newest = backups.map(Backups::newest);
     if let Some((name, revision)) = newest.filter(|(_, revision)| *revision > salvage.revision) {
         opened.add_notices([notices::backup_is_newer(&name, revision, salvage.revision)]);
         opened.highest_seen = Some(revision);
     }
-    // Clients may have seen the revisions that are lost.
+
+    // Clients may have seen the lost revisions.
     let last_lost = salvage.lost_revisions.last().map(|lost| lost.last);
     Opened { highest_seen: opened.highest_seen.max(last_lost), salvage: Some(salvage), ..opened }
 }

@@ -1,4 +1,4 @@
-//! Compares the revision of a restored cluster with that of the data it replaces.
+//! Compares the revision of a restored cluster with the revision of the data that it replaces.
 
 use etcdr_restore_engine::plan::Bump;
 use etcdr_schemas::{Notice, NoticeKind, Revision};
@@ -11,16 +11,16 @@ pub fn low_revision_warning(
     source: Revision,
     reached: Option<Revision>,
 ) -> Option<Notice> {
-    let new = match bump {
+    let start = match bump {
         Bump::Auto { .. } => return None,
-        Bump::By(by) => source.0.saturating_add(by),
+        Bump::By(amount) => source.0.saturating_add(amount),
         Bump::None => source.0,
     };
-    let reached = reached.filter(|reached| reached.0 >= new)?;
+    let reached = reached.filter(|reached| reached.0 >= start)?;
 
     Some(NoticeKind::RestoreRevisionBelowReplaced.with(format!(
         "The replaced data directory was at revision {reached}, but the new cluster starts at \
-         {new}, so clients that are not restarted will silently miss updates. To start the new \
+         {start}, so clients that are not restarted will silently miss updates. To start the new \
          cluster at a higher revision, omit --bump-revision."
     )))
 }

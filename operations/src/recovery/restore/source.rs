@@ -1,4 +1,4 @@
-//! What a restore reads from a repository, and what takes its place when that is damaged.
+//! Opens the source of a restore, and falls back to an earlier recovery point if it is corrupt.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,27 +9,30 @@ use etcdr_schemas::{
     Diagnose as _, ExitCode, HasNotices as _, Hidden, Notice, NoticeKind, Progress, SnapshotId,
 };
 
-use super::{Opened, before, open_fetched, open_file_with, open_stored, open_written};
+use super::{
+    Opened, before, open_fetched, open_file_with, open_stored_snapshot, open_written_moment,
+};
 use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{Fetcher, FileRepository, MAX_FILES};
 use crate::snapshots::resolve::{BuildOptions, Query, Resolver, Source, Stored, base_warnings};
 
-/// What is to be restored.
+/// A snapshot or a point in time to restore from a repository.
 #[derive(Clone, Copy)]
 pub enum Restorable<'a> {
-    /// The snapshot of this name, or the one at or before the moment that it names.
+    /// The snapshot with this name. A point in time resolves to the last snapshot at or before it.
     Snapshot(&'a SnapshotName),
-    /// The same, but a moment itself where changes are archived. Damage on the way to it is passed
-    /// over where another way leads there.
+    /// Like `Snapshot`, but a point in time is rebuilt from the change archive if there is one.
+    /// Corrupt objects are skipped if the point can be reached without them.
     Name(&'a SnapshotName, BuildOptions<'a>),
-    /// A moment that was found, by just that way.
+    /// A point in time that has already been located. It is rebuilt from exactly the objects found.
     Moment(&'a FoundMoment, BuildOptions<'a>),
 }
 
-/// Opens a resolved source. The database of a point in time is returned too, and must be kept until
-/// the restore is over. With `skip_hash_check`, the digest at the end of a file is ignored.
+/// Opens a resolved source. For a point in time, also returns the rebuilt database, which must be
+/// kept until the restore has finished. If `skip_hash_check` is set, the checksum at the end of a
+/// file is ignored.
 ///
 /// # Errors
 /// Fails if the source is corrupt or cannot be decrypted, or if etcd is running on it.
@@ -47,15 +50,16 @@ pub async fn open_source(
             return Ok((open_file_with(path, skip_hash_check, identities).await?, None));
         }
     };
+
     let identities = repository.settings.identities()?;
     open_in_repository(&repository.finder(&identities), stored).await
 }
 
-/// Opens the source of a restore. A moment comes with its database, which must be kept until the
-/// restore is over.
+/// Opens a snapshot or a point in time in a repository. For a point in time, also returns the
+/// rebuilt database, which must be kept until the restore has finished.
 ///
 /// # Errors
-/// When it is not there, is damaged, or does not open with the finder's keys.
+/// Fails if the source is missing or corrupt, or if the finder's keys cannot decrypt it.
 pub async fn open(
     finder: &Finder<'_>,
     source: Restorable<'_>,
@@ -68,13 +72,14 @@ pub async fn open(
         Restorable::Name(name, options) => {
             Query::new(name, false).build(finder, options, &mut notices).await?
         }
-        Restorable::Moment(found, BuildOptions { history, file, progress }) => {
-            let written = finder.write(found, history, file()?, Arc::clone(progress)).await?;
-            let built = BuiltMoment::new(found.clone(), written);
-            notices = [base_warnings(finder, found).await?, built.notices()].concat();
+        Restorable::Moment(moment, BuildOptions { history, file, progress }) => {
+            let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
+            let built = BuiltMoment::new(moment.clone(), written);
+            notices = [base_warnings(finder, moment).await?, built.notices()].concat();
             Stored::PointInTime(built)
         }
     };
+
     let (opened, built) = open_in_repository(finder, stored).await?;
     Ok((opened.with_leading_notices(notices), built))
 }
@@ -84,23 +89,24 @@ async fn open_in_repository(
     stored: Stored<BuiltMoment>,
 ) -> Result<(Opened, Option<BuiltMoment>), Error> {
     Ok(match stored {
-        Stored::Snapshot(snapshot) => (open_stored(finder, &snapshot).await?, None),
+        Stored::Snapshot(snapshot) => (open_stored_snapshot(finder, &snapshot).await?, None),
         Stored::PointInTime(built) => {
-            (open_written(finder, &built.written, &built.found).await?, Some(built))
+            (open_written_moment(finder, &built.written, &built.found).await?, Some(built))
         }
     })
 }
 
-/// The source of a restore with `--fallback`: what was named, then what takes its place.
+/// The current source of a restore with `--fallback`. It starts as the source that the user named,
+/// and moves to an earlier recovery point after each failure.
 #[derive(Debug)]
 pub struct Fallback {
-    /// What is tried next.
+    /// The snapshot or point in time to try next.
     pub name: SnapshotName,
-    /// What was passed over, and why.
+    /// The warnings about the sources that were skipped, with the reasons.
     pub warnings: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// Whether archived changes are left out.
+    /// Whether to ignore the change archive and restore only snapshots.
     pub snapshot_only: bool,
 }
 
@@ -113,10 +119,11 @@ impl Fallback {
         Self { name, warnings: Vec::new(), notices: Vec::new(), snapshot_only }
     }
 
-    /// Goes back to the newest state that `error` leaves. `false` where there is none.
+    /// Moves to the newest recovery point that `error` does not affect. Returns `false` if there is
+    /// none.
     ///
     /// # Errors
-    /// When the repository cannot be read.
+    /// Fails if the repository cannot be read.
     pub async fn step_back(
         &mut self,
         settings: &Settings,
@@ -125,32 +132,47 @@ impl Fallback {
         now: DateTime<Utc>,
     ) -> Result<bool, Error> {
         let is_damaged = error.exit_code() == ExitCode::Damaged;
-        // A moment that was never there may be a typing error.
-        let was_there = self.name.is_now() || matches!(error, Error::Gone { .. });
-        if !(is_damaged || was_there && error.exit_code() == ExitCode::NotCovered) {
+        // Do not fall back from a point in time that never existed, because it may be a typo.
+        let has_existed = self.name.is_now() || matches!(error, Error::Gone { .. });
+        if !(is_damaged || has_existed && error.exit_code() == ExitCode::NotCovered) {
             return Ok(false);
         }
+
         let cluster = &settings.config.cluster;
         if settings.config.repository.has_files() {
             if !is_damaged {
                 return Ok(false);
             }
+
             let repository = &FileRepository::open(settings, now).await?;
-            let mut all = repository.look(&repository.cluster(cluster).await?, MAX_FILES).await?;
+            let mut snapshots =
+                repository.look(&repository.cluster(cluster).await?, MAX_FILES).await?;
             let progress: &Arc<dyn Progress> = &(Arc::new(Hidden) as _);
-            Fetcher { repository, settings, scratch, progress }.mark_incomplete(&mut all).await;
-            let id = all.find(&self.name)?.facts.id;
-            return self.pass_snapshot(id, all.before(&id).map(|file| file.facts.id), error);
+            Fetcher { repository, settings, scratch, progress }
+                .mark_incomplete(&mut snapshots)
+                .await;
+            let id = snapshots.find(&self.name)?.facts.id;
+            return self.fall_back_from_snapshot(
+                id,
+                snapshots.before(&id).map(|file| file.facts.id),
+                error,
+            );
         }
+
         if let Error::NotCovered { before: Some(before), .. }
         | Error::DamagedSegment { before: Some(before), .. }
         | Error::Gone { before: Some(before), .. } = error
-            && was_there
+            && has_existed
         {
-            return self.pass_changes(&format!("revision {before}"), &format!("@r{before}"), error);
+            return self.fall_back_from_archive(
+                &format!("revision {before}"),
+                &format!("@r{before}"),
+                error,
+            );
         }
+
         let repository = settings.open().await?;
-        let is_moment = MomentName::of(&self.name).is_some()
+        let is_point_in_time = MomentName::of(&self.name).is_some()
             && !self.snapshot_only
             && (matches!(error, Error::Gone { .. })
                 || !repository.histories(cluster).await?.is_empty());
@@ -158,34 +180,45 @@ impl Fallback {
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(false),
             id => id?,
         };
-        if is_moment {
-            return self.pass_changes(&format!("snapshot {id}"), &id.to_string(), error);
+
+        if is_point_in_time {
+            return self.fall_back_from_archive(&format!("snapshot {id}"), &id.to_string(), error);
         }
         if !is_damaged {
             return Ok(false);
         }
-        self.pass_snapshot(id, before(&repository, cluster, &id, now).await?, error)
+        self.fall_back_from_snapshot(id, before(&repository, cluster, &id, now).await?, error)
     }
 
-    fn pass_changes(&mut self, what: &str, name: &str, error: &Error) -> Result<bool, Error> {
+    /// Moves to the recovery point `name`, because later archived changes are unusable. The new
+    /// notice replaces any earlier notices.
+    fn fall_back_from_archive(
+        &mut self,
+        description: &str,
+        name: &str,
+        error: &Error,
+    ) -> Result<bool, Error> {
         self.name = name.parse()?;
         self.set_notices(vec![
-            NoticeKind::FallbackEarlierRevision
-                .with(format!("restoring {what} instead, so later changes are lost: {error}")),
+            NoticeKind::FallbackEarlierRevision.with(format!(
+                "restoring {description} instead, so later changes are lost: {error}"
+            )),
         ]);
         Ok(true)
     }
 
-    fn pass_snapshot(
+    /// Moves from the corrupt snapshot `id` to the `previous` one. Returns `false` if there is
+    /// none.
+    fn fall_back_from_snapshot(
         &mut self,
         id: SnapshotId,
-        before: Option<SnapshotId>,
+        previous: Option<SnapshotId>,
         error: &Error,
     ) -> Result<bool, Error> {
-        let Some(before) = before else { return Ok(false) };
-        self.name = before.into();
+        let Some(previous) = previous else { return Ok(false) };
+        self.name = previous.into();
         self.add_notice(NoticeKind::FallbackEarlierSnapshot.with(format!(
-            "{id} is corrupt; restoring {before} instead, so the changes between the two \
+            "{id} is corrupt; restoring {previous} instead, so the changes between the two \
              snapshots are lost: {error}"
         )));
         Ok(true)

@@ -1,25 +1,27 @@
-//! Chooses the one command that recovers the most from a data directory.
+//! Recommends the command that recovers the most data from a data directory.
 
 use etcdr_schemas::report::{Salvage, SalvageBase};
 use etcdr_schemas::{Message, Subcommand, SuggestedCommand, message};
 
-use super::backups::Summary;
+use super::backups::BackupSummary;
 use super::member_dir::MemberDir;
 use super::{Assessment, notices};
 use crate::Error;
 
-const REJOIN: &str = "If the cluster still has a quorum, replace this member and let it rejoin.";
+const REJOIN_ADVICE: &str =
+    "If the cluster still has a quorum, replace this member and let it rejoin.";
 
-/// Returns the command, and what it would lose. `can_start` means that etcd accepts the directory.
+/// Returns the recommended command, with a description of the data that it would lose. `can_start`
+/// is `true` if etcd can start on the directory as it is.
 pub(super) fn next_step(
     dir: &MemberDir,
     can_start: bool,
     assessment: &Assessment,
-    backups: &Result<Option<Summary>, Error>,
+    backups: &Result<Option<BackupSummary>, Error>,
 ) -> Message {
     let mut caveats = Message::default();
-    let may_be_elsewhere = !dir.has_separate_wal() && is_wal_missing_or_outdated(assessment);
-    if may_be_elsewhere {
+    let wal_may_be_elsewhere = !dir.has_separate_wal() && is_wal_missing_or_outdated(assessment);
+    if wal_may_be_elsewhere {
         let inspect = Subcommand::Inspect.command().value(dir.path.display());
         caveats = message![
             " The WAL is missing or outdated. If etcd keeps the WAL in another directory, first \
@@ -34,26 +36,27 @@ pub(super) fn next_step(
 
     let backups = backups.as_ref().ok().and_then(Option::as_ref);
     let Some((command, outcome)) = best_command(dir, assessment, backups) else {
-        let reasons = notices::rejections(&assessment.rejected_bases);
+        let reasons = notices::format_rejections(&assessment.rejected_bases);
         let outcome = format!(
             " The data cannot be recovered from this directory alone ({reasons}). Use another \
              member's data directory, or a snapshot."
         );
-        return message![REJOIN, caveats, outcome];
+        return message![REJOIN_ADVICE, caveats, outcome];
     };
 
-    // Without --wal-dir, a restore does not replace a database whose WAL may be elsewhere.
+    // Without `--wal-dir`, a restore refuses to replace a database whose WAL may be elsewhere.
     let mut command = command.args(["--data-dir"]).value(dir.path.display());
-    if dir.has_separate_wal() || may_be_elsewhere {
+    if dir.has_separate_wal() || wal_may_be_elsewhere {
         command = command.args(["--wal-dir"]).value(dir.wal.display());
     }
+
     let (situation, condition) = if can_start {
         (
             "etcd can start on this directory.",
             " If the cluster has permanently lost its quorum, run ",
         )
     } else {
-        (REJOIN, " Otherwise run ")
+        (REJOIN_ADVICE, " Otherwise run ")
     };
     message![situation, caveats, condition, command.args(["--replace"]), ". ", outcome]
 }
@@ -63,15 +66,17 @@ fn is_wal_missing_or_outdated(assessment: &Assessment) -> bool {
     assessment.wal.is_none_or(|wal| Some(wal.last_index) < database_index)
 }
 
+/// Returns the restore command that recovers the most data and a description of its outcome, or
+/// `None` if nothing can be recovered.
 fn best_command(
     dir: &MemberDir,
     assessment: &Assessment,
-    backups: Option<&Summary>,
+    backups: Option<&BackupSummary>,
 ) -> Option<(SuggestedCommand, String)> {
     let local = assessment.salvage.as_ref();
     let from_directory = Subcommand::Restore.args(["--file"]).value(dir.path.display());
 
-    // A verified snapshot is a better base than an older tree or an empty database.
+    // A verified snapshot is a better base than the older meta page or an empty database.
     let replayable = backups.and_then(|backups| backups.replayable.as_ref());
     let replayable = replayable.filter(|(_, tail)| {
         local.is_none_or(|local| {
@@ -80,10 +85,11 @@ fn best_command(
             tail.last > local.last_index.0 || tail.last == local.last_index.0 && is_last_resort
         })
     });
-    let wal_gets_further = replayable
+
+    let snapshot_recovers_more = replayable
         .is_some_and(|(_, tail)| local.is_none_or(|local| tail.last > local.last_index.0));
     let newer_backup = backups.map(|backups| &backups.newest).filter(|(_, revision)| {
-        !wal_gets_further && local.is_none_or(|local| local.revision < *revision)
+        !snapshot_recovers_more && local.is_none_or(|local| local.revision < *revision)
     });
 
     if let Some((name, revision)) = newer_backup {
@@ -110,7 +116,7 @@ fn best_command(
             Some(wal) => from_directory.args(["--replay"]).value(wal),
             None => from_directory,
         };
-        return Some((command, local_outcome(local)));
+        return Some((command, describe_local_recovery(local)));
     }
 
     let revision = assessment.newest_readable_revision?;
@@ -122,12 +128,12 @@ fn best_command(
     Some((from_directory.args(["--allow-data-loss"]), outcome))
 }
 
-fn local_outcome(salvage: &Salvage) -> String {
-    let loss = notices::loss(salvage)
+fn describe_local_recovery(salvage: &Salvage) -> String {
+    let loss = notices::describe_loss(salvage)
         .unwrap_or_else(|| "No write that reached this member's WAL is lost.".to_owned());
     let source = match salvage.base {
         SalvageBase::Empty => "the WAL alone".to_owned(),
-        base => format!("{} and the WAL", notices::name(base)),
+        base => format!("{} and the WAL", notices::base_name(base)),
     };
     format!("This recovers revision {} from {source}. {loss}", salvage.revision)
 }

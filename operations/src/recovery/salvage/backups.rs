@@ -1,7 +1,7 @@
 //! Compares the result of a replay with the cluster's backups.
 //!
-//! The WAL of a lagging member lacks writes that the majority acknowledged, and its uncommitted
-//! entries may have been replaced by a new leader. A backup can reveal both.
+//! The WAL of a lagging member lacks writes that the majority has acknowledged, and a new leader
+//! may have replaced its uncommitted entries. A backup can reveal both problems.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
@@ -23,22 +23,25 @@ pub(crate) struct Backups {
     cluster_id: Option<ClusterId>,
     identities: Identities,
     now: DateTime<Utc>,
+    /// The manifest of the newest snapshot.
     snapshot: Manifest,
     /// The last revision of the change archive, if there is one.
     archived: Result<Option<Revision>, Error>,
 }
 
-/// What the backups can restore.
+/// The recovery options that the backups offer.
 #[derive(Debug, Clone)]
-pub(crate) struct Summary {
+pub(crate) struct BackupSummary {
     /// The name and the revision of the newest recovery point.
     pub(crate) newest: (String, Revision),
-    /// The newest snapshot and the entries after it, if the WAL covers its index.
+    /// The newest snapshot and the WAL entries that follow it, if the WAL covers the snapshot's
+    /// Raft index.
     pub(crate) replayable: Option<(SnapshotId, Tail)>,
 }
 
 impl Backups {
-    /// Returns `None` if no repository is configured, or it has no snapshot of the cluster.
+    /// Finds the newest snapshot and archived revision of the etcd cluster. Returns `None` if no
+    /// repository is configured, or if the repository has no snapshot of the cluster.
     pub(crate) async fn find(
         resolver: &Resolver<'_>,
         cluster_id: Option<ClusterId>,
@@ -47,10 +50,11 @@ impl Backups {
         if settings.config.repository.url.is_empty() {
             return Ok(None);
         }
+
         let repository = settings.open().await?;
         let cluster = settings.config.cluster.clone();
 
-        let latest: SnapshotName = format!("latest{}", lineage(cluster_id)).parse()?;
+        let latest: SnapshotName = format!("latest{}", cluster_suffix(cluster_id)).parse()?;
         let id = match repository.resolve(&cluster, &latest, now).await {
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(None),
             id => id?,
@@ -61,7 +65,7 @@ impl Backups {
         let identities = settings.identities().unwrap_or_else(|_| Identities::none());
         let finder = Finder::new(&repository, &cluster, &identities, now);
         let archived = finder.find(MomentName::Now, cluster_id).await;
-        let archived = archived.map(|found| found.map(|found| found.revision));
+        let archived = archived.map(|point| point.map(|point| point.revision));
         Ok(Some(Self { repository, cluster, cluster_id, identities, now, snapshot, archived }))
     }
 
@@ -69,36 +73,43 @@ impl Backups {
     pub(crate) fn newest(&self) -> (String, Revision) {
         let archived = self.archived.as_ref().ok().copied().flatten();
         match archived.filter(|archived| *archived > self.snapshot.revision) {
-            Some(revision) => (format!("@r{revision}{}", lineage(self.cluster_id)), revision),
+            Some(revision) => {
+                (format!("@r{revision}{}", cluster_suffix(self.cluster_id)), revision)
+            }
             None => (self.snapshot.id.to_string(), self.snapshot.revision),
         }
     }
 
-    /// Returns why the change archive could not be read. The snapshots still count.
+    /// Returns the error from reading the change archive, if any. The snapshots remain usable.
     pub(crate) fn archive_error(&self) -> Option<&Error> {
         self.archived.as_ref().err()
     }
 
-    pub(crate) fn summary(&self, wal: &Survey) -> Summary {
+    /// Returns the newest recovery point, and the snapshot on which `wal` can be replayed.
+    pub(crate) fn summary(&self, wal: &Survey) -> BackupSummary {
         let index = self.snapshot.raft_index.filter(|index| index.0 > 0);
         let tail = index.map(|index| wal.tail(index.0)).filter(|tail| tail.covered_from.is_some());
-        Summary { newest: self.newest(), replayable: tail.map(|tail| (self.snapshot.id, tail)) }
+        BackupSummary {
+            newest: self.newest(),
+            replayable: tail.map(|tail| (self.snapshot.id, tail)),
+        }
     }
 
-    /// Returns the replay, and whether a backup has other rows for its uncommitted revisions.
+    /// Checks the replay's uncommitted revisions against the backups. Returns the replay, together
+    /// with `true` if a backup has different records for those revisions.
     pub(crate) async fn check_uncommitted(
         &self,
         replay: Replay,
     ) -> Result<(Replay, Result<bool, Error>), Error> {
-        let last = replay.report().revision.min(self.newest().1);
-        if last <= replay.committed_revision() {
+        let last_revision = replay.report().revision.min(self.newest().1);
+        if last_revision <= replay.committed_revision() {
             return Ok((replay, Ok(false)));
         }
 
         let finder = Finder::new(&self.repository, &self.cluster, &self.identities, self.now);
         let opened = async {
-            let is_archived = last > self.snapshot.revision;
-            let moment = match is_archived.then_some(MomentName::Revision(last)) {
+            let is_archived = last_revision > self.snapshot.revision;
+            let moment = match is_archived.then_some(MomentName::Revision(last_revision)) {
                 Some(name) => finder.find(name, self.cluster_id).await?,
                 None => None,
             };
@@ -110,10 +121,12 @@ impl Backups {
             Err(error) => return Ok((replay, Err(error))),
         };
 
-        let snapshot_has_tail = self.snapshot.revision > replay.committed_revision();
+        let snapshot_has_uncommitted = self.snapshot.revision > replay.committed_revision();
         let compare = move || {
             let differs = || {
-                if snapshot_has_tail && replay.is_contradicted_by_snapshot(&Db::open(image)?)? {
+                if snapshot_has_uncommitted
+                    && replay.is_contradicted_by_snapshot(&Db::open(image)?)?
+                {
                     return Ok(true);
                 }
                 changes.map_or(Ok(false), |mut changes| {
@@ -127,7 +140,7 @@ impl Backups {
     }
 }
 
-/// Returns the suffix that restricts a name to one etcd cluster.
-fn lineage(cluster_id: Option<ClusterId>) -> String {
+/// Returns the `@ID` suffix that restricts a snapshot name to one etcd cluster.
+fn cluster_suffix(cluster_id: Option<ClusterId>) -> String {
     cluster_id.map_or_else(String::new, |id| format!("@{id}"))
 }

@@ -1,4 +1,4 @@
-//! Finds the files of a member.
+//! Locates the database and the WAL of an etcd member.
 
 use std::path::{Path, PathBuf};
 
@@ -6,38 +6,43 @@ use etcdr_restore_engine::check::data_dir::is_database_locked;
 use etcdr_restore_engine::wal::survey::Survey;
 use etcdr_restore_engine::{Error, Result};
 
-/// etcd deletes a database from the leader once it has applied it, so there are few.
+/// The maximum number of `*.snap.db` files to consider. There are normally few, because etcd
+/// deletes each one after applying it.
 const MAX_SNAP_DBS: usize = 5;
 
-/// A data directory, or the `member` directory of one that a restore has moved aside.
+/// The paths of a member's database and WAL.
 #[derive(Debug, Clone)]
 pub(crate) struct MemberDir {
+    /// A data directory, or a `member` directory that a restore has moved aside.
     pub(crate) path: PathBuf,
     pub(crate) database: PathBuf,
     pub(crate) wal: PathBuf,
 }
 
 impl MemberDir {
-    /// `wal` is a WAL directory, or a data directory that contains one.
+    /// Locates the files under `path`. `wal` overrides the WAL's location, and is either a WAL
+    /// directory or a data directory that contains one.
     pub(crate) fn new(path: &Path, wal: Option<&Path>) -> Self {
-        let own_wal = |dir: &Path| member(dir).join("wal");
+        let default_wal = |dir: &Path| member_path(dir).join("wal");
         let wal = match wal {
-            Some(dir) if member(dir).exists() => own_wal(dir),
+            Some(dir) if member_path(dir).exists() => default_wal(dir),
             Some(dir) => dir.to_owned(),
-            None => own_wal(path),
+            None => default_wal(path),
         };
-        Self { path: path.to_owned(), database: member(path).join("snap/db"), wal }
+        Self { path: path.to_owned(), database: member_path(path).join("snap/db"), wal }
     }
 
-    /// Returns whether its WAL is outside the data directory.
+    /// Returns `true` if the WAL is outside the data directory.
     pub(crate) fn has_separate_wal(&self) -> bool {
-        self.wal != member(&self.path).join("wal")
+        self.wal != member_path(&self.path).join("wal")
     }
 
+    /// Returns `true` if a process has locked the database or the WAL.
     pub(crate) fn is_in_use(&self) -> Result<bool> {
         Ok(is_database_locked(&self.database)? || Survey::is_locked(&self.wal))
     }
 
+    /// Returns an error if etcd is running on the directory.
     pub(crate) fn require_stopped(&self) -> Result<()> {
         if self.is_in_use()? {
             return Err(Error::Busy { path: self.path.clone(), by: "etcd is running on it" });
@@ -45,9 +50,10 @@ impl MemberDir {
         Ok(())
     }
 
-    /// Returns the databases that the leader has sent, newest first.
+    /// Returns the `*.snap.db` files that the member has received from the leader, newest first.
     pub(crate) fn snap_dbs(&self) -> Vec<PathBuf> {
-        let entries = member(&self.path).join("snap").read_dir().into_iter().flatten().flatten();
+        let entries =
+            member_path(&self.path).join("snap").read_dir().into_iter().flatten().flatten();
         let mut paths = Vec::new();
         for entry in
             entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".snap.db"))
@@ -60,7 +66,8 @@ impl MemberDir {
     }
 }
 
-fn member(dir: &Path) -> PathBuf {
+/// Returns the `member` directory of `dir`, or `dir` itself if it already is a member directory.
+fn member_path(dir: &Path) -> PathBuf {
     let inner = dir.join("member");
     let is_member = !inner.exists() && (dir.join("snap").is_dir() || dir.join("wal").is_dir());
     if is_member { dir.to_owned() } else { inner }

@@ -1,4 +1,4 @@
-//! Reports what a replay recovered, and what is uncertain or lost.
+//! Builds the notices that describe the recovered, uncertain and lost data of a salvage.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,19 @@ use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, message};
 
 use crate::Error;
 
-fn entries(count: u64) -> String {
+fn format_entry_count(count: u64) -> String {
     if count == 1 { "1 WAL entry".to_owned() } else { format!("{count} WAL entries") }
 }
 
-pub(crate) fn of_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
+/// Returns the notices for a WAL replay: the base, the replayed entries and any loss.
+pub(crate) fn for_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
     let mut notices = Vec::from_iter(base_warning(salvage));
 
     let replayed = salvage.last_index.0 - salvage.base_index.0;
     if replayed > 0 {
         notices.push(NoticeKind::SalvageReplayed.with(format!(
             "Replayed {}, from revision {} to {}.",
-            entries(replayed),
+            format_entry_count(replayed),
             salvage.base_revision,
             salvage.revision
         )));
@@ -29,11 +30,11 @@ pub(crate) fn of_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
         notices.push(NoticeKind::SalvageUncommitted.with(format!(
             "The last {} may be uncommitted. Such entries are included because etcd may have \
              acknowledged them.",
-            entries(salvage.uncommitted_entries)
+            format_entry_count(salvage.uncommitted_entries)
         )));
     }
 
-    match (loss(salvage), wal.first_damage()) {
+    match (describe_loss(salvage), wal.first_damage()) {
         (Some(loss), _) => notices.push(NoticeKind::SalvageStopped.with(loss)),
         (None, Some(damage)) => notices.push(NoticeKind::SalvageWalDamaged.with(format!(
             "The WAL is damaged, but only in a part that is not needed: {}. Check the disk.",
@@ -44,32 +45,36 @@ pub(crate) fn of_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
     notices
 }
 
-/// Describes the writes that a replay does not recover, if there may be any.
-pub(super) fn loss(salvage: &Salvage) -> Option<String> {
+/// Describes the writes that a replay does not recover. Returns `None` if nothing can be missing.
+pub(super) fn describe_loss(salvage: &Salvage) -> Option<String> {
     let stop = salvage.stop.as_ref().map(|stop| {
-        let left = match stop.entries_left {
+        let remainder = match stop.entries_left {
             0 => "Any later writes are lost".to_owned(),
             1 => "At least 1 later WAL entry was not replayed".to_owned(),
             count => format!("At least {count} later WAL entries were not replayed"),
         };
         format!(
-            "The WAL replay stops after entry {} (revision {}): {}. {left}.",
+            "The WAL replay stops after entry {} (revision {}): {}. {remainder}.",
             salvage.last_index.0, salvage.revision, stop.message
         )
     });
-    let newer = (!salvage.lost_revisions.is_empty()).then(|| {
+    let lost_revisions = (!salvage.lost_revisions.is_empty()).then(|| {
         format!(
             "Revisions {} exist only in the corrupt database. To recover the readable records \
              from that database, pass --allow-data-loss.",
-            ranges(&salvage.lost_revisions)
+            format_ranges(&salvage.lost_revisions)
         )
     });
-    [stop, newer].into_iter().flatten().reduce(|stop, newer| format!("{stop} {newer}"))
+    [stop, lost_revisions]
+        .into_iter()
+        .flatten()
+        .reduce(|stop, lost_revisions| format!("{stop} {lost_revisions}"))
 }
 
+/// Returns a warning if the base is neither the member's intact database nor a snapshot.
 fn base_warning(salvage: &Salvage) -> Option<Notice> {
-    // The warning has just named the database.
-    let cause = list_reasons(&salvage.rejected_bases, |base| base != SalvageBase::Database);
+    // The warning already names the database, so its reason needs no label.
+    let cause = format_reasons(&salvage.rejected_bases, |base| base != SalvageBase::Database);
     let is_rejected = |base| salvage.rejected_bases.iter().any(|rejected| rejected.base == base);
     let problem = match salvage.base {
         SalvageBase::Snapshot => return None,
@@ -89,21 +94,25 @@ fn base_warning(salvage: &Salvage) -> Option<Notice> {
         }
         base if is_rejected(SalvageBase::Database) => format!(
             "The database is corrupt or unusable, so it is rebuilt from {} and the WAL.",
-            name(base)
+            base_name(base)
         ),
         base => {
-            format!("The database is outdated, so it is rebuilt from {} and the WAL.", name(base))
+            format!(
+                "The database is outdated, so it is rebuilt from {} and the WAL.",
+                base_name(base)
+            )
         }
     };
 
-    // A base that is used although it was rejected may lack writes itself.
-    let is_lossless = loss(salvage).is_none() && !is_rejected(salvage.base);
+    // A base that is used despite its rejection may itself lack writes.
+    let is_lossless = describe_loss(salvage).is_none() && !is_rejected(salvage.base);
     let outcome = if is_lossless { " No write in this member's WAL was lost." } else { "" };
     let cause = if cause.is_empty() { cause } else { format!(" Cause: {cause}.") };
     Some(NoticeKind::SalvageBase.with(format!("{problem}{outcome}{cause}")))
 }
 
-pub(crate) fn of_readable_records(salvage: &Salvage, records: &ReadableRecords) -> Vec<Notice> {
+/// Returns the notices for a restore that keeps only the readable records of a corrupt database.
+pub(crate) fn for_readable_records(salvage: &Salvage, records: &ReadableRecords) -> Vec<Notice> {
     let mut text = format!(
         "Only the readable records of the corrupt database are restored, up to revision {}. Keys \
          may be missing, deleted or outdated objects may reappear, and a value on a damaged page \
@@ -111,7 +120,8 @@ pub(crate) fn of_readable_records(salvage: &Salvage, records: &ReadableRecords) 
         records.revision
     );
     if !records.lost_revisions.is_empty() {
-        text += &format!(" Lost or incomplete revisions: {}.", ranges(&records.lost_revisions));
+        text +=
+            &format!(" Lost or incomplete revisions: {}.", format_ranges(&records.lost_revisions));
     }
     if records.is_end_lost {
         text += &format!(" Any revisions after {} are lost.", records.revision);
@@ -132,6 +142,7 @@ pub(crate) fn of_readable_records(salvage: &Salvage, records: &ReadableRecords) 
     [NoticeKind::SalvageDataLoss.with(text)].into_iter().chain(stop).collect()
 }
 
+/// Returns a notice that the backup `name` has a higher revision than the salvaged data.
 pub(crate) fn backup_is_newer(name: &str, backup: Revision, restored: Revision) -> Notice {
     NoticeKind::SalvageBackupNewer.with(message![
         format!(
@@ -143,26 +154,30 @@ pub(crate) fn backup_is_newer(name: &str, backup: Revision, restored: Revision) 
     ])
 }
 
+/// Returns a notice that `error` prevented the comparison with the backups.
 pub(crate) fn backups_unchecked(error: &Error) -> Notice {
     NoticeKind::SalvageBackupsUnchecked
         .with(format!("Cannot check whether the backups have later writes: {error}"))
 }
 
-/// Lists the rejected bases with their reasons. Several views of one file can share a reason.
-pub(crate) fn rejections(rejected: &[RejectedBase]) -> String {
-    list_reasons(rejected, |_| true)
+/// Formats the rejected bases with their reasons. Bases in the same file can have the same reason,
+/// which is listed only once.
+pub(crate) fn format_rejections(rejected: &[RejectedBase]) -> String {
+    format_reasons(rejected, |_| true)
 }
 
-fn list_reasons(rejected: &[RejectedBase], is_named: fn(SalvageBase) -> bool) -> String {
+/// Joins the distinct reasons, labeling each with its base if `needs_label` returns `true`.
+fn format_reasons(rejected: &[RejectedBase], needs_label: fn(SalvageBase) -> bool) -> String {
     let mut seen = BTreeSet::new();
     let distinct = rejected.iter().filter(|base| seen.insert(&base.reason));
     let reasons = distinct.map(|RejectedBase { base, reason }| {
-        if is_named(*base) { format!("{}: {reason}", name(*base)) } else { reason.clone() }
+        if needs_label(*base) { format!("{}: {reason}", base_name(*base)) } else { reason.clone() }
     });
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-pub(super) const fn name(base: SalvageBase) -> &'static str {
+/// Returns the name of a base for use in messages.
+pub(super) const fn base_name(base: SalvageBase) -> &'static str {
     match base {
         SalvageBase::Database => "the database",
         SalvageBase::DatabaseWithoutFreelist => "the database without its freelist",
@@ -174,7 +189,7 @@ pub(super) const fn name(base: SalvageBase) -> &'static str {
     }
 }
 
-fn ranges(ranges: &[RevisionRange]) -> String {
+fn format_ranges(ranges: &[RevisionRange]) -> String {
     let text = |RevisionRange { first, last }: &RevisionRange| {
         if first == last { first.to_string() } else { format!("{first} to {last}") }
     };
@@ -189,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_complete_replay_on_an_intact_base_is_called_lossless() {
+    fn only_complete_replay_on_intact_base_is_reported_as_lossless() {
         let complete = Salvage {
             base: SalvageBase::Empty,
             base_index: RaftIndex(0),

@@ -1,4 +1,4 @@
-//! An object to restore, decrypted and decoded as far as the rules need.
+//! Decrypts and decodes the objects to restore, extracting the fields that the preflight checks.
 
 use bytes::Bytes;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner};
@@ -6,23 +6,23 @@ use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding};
 use etcdr_schemas::Sha256Digest;
 
 use super::Object;
-use super::keys::Root;
+use super::keys::RegistryRoot;
 use crate::snapshots::get::EncryptionConfig;
 
-/// An object of the recovery point.
+/// An object from the recovery point that the preflight considers for writing.
 pub(super) struct Candidate<'a> {
     pub(super) object: &'a Object,
-    /// `None` for a plain key.
-    pub(super) location: Option<(Root, ObjectKey<'a>)>,
-    pub(super) content: Content,
+    /// The parsed Kubernetes key, or `None` for a plain etcd key.
+    pub(super) location: Option<(RegistryRoot, ObjectKey<'a>)>,
+    pub(super) content: ObjectContent,
 }
 
 impl<'a> Candidate<'a> {
     pub(super) fn new(object: &'a Object, encryption: &EncryptionConfig) -> Self {
         Self {
             object,
-            location: Root::of(&object.key).zip(ObjectKey::parse(&object.key)),
-            content: Content::new(&object.key, &object.value, encryption),
+            location: RegistryRoot::from_key(&object.key).zip(ObjectKey::parse(&object.key)),
+            content: ObjectContent::new(&object.key, &object.value, encryption),
         }
     }
 
@@ -30,38 +30,40 @@ impl<'a> Candidate<'a> {
         &self.object.key
     }
 
-    /// Returns whether it is an object of this built-in resource.
-    pub(super) fn is(&self, resource: &str) -> bool {
+    /// Returns `true` if the object is of the given built-in resource type, such as `services`.
+    pub(super) fn is_resource(&self, resource: &str) -> bool {
         self.location.is_some_and(|(_, name)| name.group.is_none() && name.resource == resource)
     }
 }
 
-/// What is known of a value, without the value itself.
+/// A summary of a stored value: its checksum and its decoded fields.
 #[derive(Debug, Clone)]
-pub(super) struct Content {
-    /// The checksum of the plaintext, because each encryption yields other bytes.
+pub(super) struct ObjectContent {
+    /// The checksum of the plaintext. Ciphertexts cannot be compared, because they differ each
+    /// time.
     pub(super) checksum: Sha256Digest,
-    /// Whether it is an object that cannot be decoded here: encrypted by KMS, or CBOR.
+    /// Whether the value is a Kubernetes object that etcdr cannot decode (KMS-encrypted or CBOR).
     pub(super) is_opaque: bool,
+    /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
     pub(super) facts: Option<Box<ObjectFacts>>,
 }
 
-impl Content {
+impl ObjectContent {
     pub(super) fn new(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Self {
-        let opened = encryption.open(key, value);
-        let plaintext = opened.as_deref().unwrap_or(value);
+        let decrypted = encryption.open(key, value);
+        let plaintext = decrypted.as_deref().unwrap_or(value);
         let name = ObjectKey::parse(key);
         let facts = name.and_then(|name| ObjectFacts::decode(&name, plaintext));
 
-        let is_object = || !matches!(encoding(plaintext), Encoding::Unknown { .. });
+        let is_kubernetes_object = || !matches!(encoding(plaintext), Encoding::Unknown { .. });
         Self {
             checksum: Sha256Digest::of(plaintext),
-            is_opaque: name.is_some() && facts.is_none() && is_object(),
+            is_opaque: name.is_some() && facts.is_none() && is_kubernetes_object(),
             facts: facts.map(Box::new),
         }
     }
 
-    /// Empty if it is unknown.
+    /// Returns the object's UID, or an empty string if the UID is unknown.
     pub(super) fn uid(&self) -> &str {
         self.facts.as_ref().map_or("", |facts| &facts.uid)
     }
@@ -75,11 +77,11 @@ impl Content {
     }
 
     pub(super) fn details(&self) -> &Details {
-        static NONE: Details = Details::None;
-        self.facts.as_ref().map_or(&NONE, |facts| &facts.details)
+        static NO_DETAILS: Details = Details::None;
+        self.facts.as_ref().map_or(&NO_DETAILS, |facts| &facts.details)
     }
 
-    /// Returns whether both are known to be versions of one object.
+    /// Returns `true` if the UIDs are equal and neither value is opaque.
     pub(super) fn has_same_uid(&self, other: &Self) -> bool {
         !self.is_opaque && !other.is_opaque && self.uid() == other.uid()
     }

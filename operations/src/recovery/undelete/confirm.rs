@@ -1,7 +1,7 @@
-//! Checks what controllers did with the restored Kubernetes objects.
+//! Confirms that the restored Kubernetes objects still exist after controllers have reacted.
 //!
-//! One read at the end of the watch is enough: a key that was deleted in between is missing or has
-//! another create revision.
+//! A single read after the waiting period is enough. A key that was deleted in the meantime is
+//! either missing or has a different create revision.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
 use tokio::time::{sleep, timeout};
 
-use super::live::{LiveObject, get_each};
+use super::live::{LiveObject, get_each_key};
 use super::plan::Lost;
 use super::write::Outcome;
 use crate::snapshots::get::EncryptionConfig;
@@ -22,17 +22,17 @@ use crate::support::stop::StopFlag;
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<'p> Outcome<'p> {
-    /// Returns the written objects that controllers may react to.
+    /// Returns the completed writes of Kubernetes objects, excluding plain keys.
     #[must_use]
     pub fn kubernetes_objects(&self) -> Vec<&'p Lost> {
-        self.back.iter().copied().filter(|write| write.is_object).collect()
+        self.back.iter().copied().filter(|write| write.is_kubernetes_object).collect()
     }
 
-    /// Gives controllers `duration` to react, and then checks each written Kubernetes object. If
-    /// `stop` is raised first, the objects stay unconfirmed.
+    /// Waits for `duration` so that controllers can react, and then checks each Kubernetes object
+    /// that was written. If `stop` is raised first, the objects remain unconfirmed.
     ///
     /// # Errors
-    /// Those of any call to etcd. The objects then stay unconfirmed.
+    /// Fails if a request to etcd fails. The objects then remain unconfirmed.
     pub async fn confirm(
         &mut self,
         client: &Client,
@@ -52,33 +52,39 @@ impl<'p> Outcome<'p> {
 
         let mut live = HashMap::new();
         let keys: Vec<_> = written.iter().map(|write| write.object.key.clone()).collect();
-        get_each(client, keys, |stored| {
+        get_each_key(client, keys, |stored| {
             live.insert(Bytes::copy_from_slice(&stored.key), LiveObject::new(&stored, encryption));
         })
         .await?;
 
         for write in written {
             let Some(state) = self.states.get_mut(&write.position) else { continue };
-            let created =
+            let create_revision =
                 write.previous.map(|previous| previous.create_revision).or(state.revision);
-            (state.result, state.reason) = judge(live.get(&write.object.key), created);
+            (state.result, state.reason) =
+                check_written_object(live.get(&write.object.key), create_revision);
         }
         Ok(())
     }
 }
 
-/// `created` is the create revision that the key had after the write.
-fn judge(live: Option<&LiveObject>, created: Option<Revision>) -> (WriteResult, Option<Reason>) {
-    let deleted =
+/// Checks whether a written object has survived. `create_revision` is the key's create revision
+/// immediately after the write.
+fn check_written_object(
+    live: Option<&LiveObject>,
+    create_revision: Option<Revision>,
+) -> (WriteResult, Option<Reason>) {
+    let deleted_again =
         |text| (WriteResult::DeletedAgain, Some(Reason::warning(ReasonCode::NotRestored, text)));
+
     let Some(LiveObject { version, content }) = live else {
-        return deleted("it was deleted again after the write");
+        return deleted_again("it was deleted again after the write");
     };
-    if Some(version.create_revision) != created {
-        return deleted("it was deleted and recreated after the write");
+    if Some(version.create_revision) != create_revision {
+        return deleted_again("it was deleted and recreated after the write");
     }
     if content.is_terminating() {
-        return deleted("it was marked for deletion after the write");
+        return deleted_again("it was marked for deletion after the write");
     }
 
     let reason = match content.details() {

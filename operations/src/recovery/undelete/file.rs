@@ -1,5 +1,5 @@
-//! The format in which objects travel from the host with the decryption key to the one that
-//! reaches etcd, inside an age file or through a pipe.
+//! The file format that transfers objects from the host that has the decryption key to a host that
+//! can reach etcd. The data is either encrypted with age or sent through a pipe.
 //!
 //! ```text
 //! "etcdr undelete 2\n"
@@ -7,7 +7,7 @@
 //! each object    origin (1 byte), length, key, length, value
 //! trailer        number of preceding bytes, their SHA-256
 //! ```
-//! Numbers are eight bytes, big-endian. Version 1 has no trailer, and relies on age to detect
+//! Numbers are 8 bytes long and big-endian. Version 1 has no trailer, and relies on age to detect
 //! truncation.
 
 use std::io::{self, Read, Write};
@@ -26,6 +26,7 @@ const MAX_HEADER_BYTES: usize = 4 << 20;
 const ORIGINS: [Origin; 5] =
     [Origin::Dependency, Origin::Kind, Origin::Name, Origin::Bulk, Origin::Omitted];
 
+/// The JSON header, which has the fields of [`Objects`] with a count in place of the objects.
 #[derive(Serialize, Deserialize)]
 struct Header {
     from: String,
@@ -38,10 +39,10 @@ struct Header {
 }
 
 impl Objects {
-    /// Writes the objects without encryption.
+    /// Writes the objects to `out` in the transfer format, without encryption.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Fails if `out` cannot be written.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let header = Header {
             from: self.from.clone(),
@@ -51,88 +52,91 @@ impl Objects {
             identity: self.identity.clone(),
         };
 
-        let mut summed = Summed::new(&mut *out);
-        summed.write_all(MAGIC)?;
-        write_part(&mut summed, &serde_json::to_vec(&header)?)?;
+        let mut checksummed = Checksummed::new(&mut *out);
+        checksummed.write_all(MAGIC)?;
+        write_length_prefixed(&mut checksummed, &serde_json::to_vec(&header)?)?;
         for object in &self.all {
-            summed.write_all(&[object.origin as u8])?;
-            write_part(&mut summed, &object.key)?;
-            write_part(&mut summed, &object.value)?;
+            checksummed.write_all(&[object.origin as u8])?;
+            write_length_prefixed(&mut checksummed, &object.key)?;
+            write_length_prefixed(&mut checksummed, &object.value)?;
         }
 
-        let trailer = summed.trailer();
+        let trailer = checksummed.trailer();
         out.write_all(&trailer)
     }
 
-    /// Reads what [`Objects::write`] wrote, to the end of the input.
+    /// Reads objects that were written by [`Objects::write`], consuming all of `input`.
     ///
     /// # Errors
-    /// Those of `input`, and if it is truncated, corrupt or of another format.
+    /// Fails if `input` cannot be read, or if it is truncated, corrupt or in another format.
     pub fn read(input: &mut dyn Read) -> io::Result<Self> {
-        let mut summed = Summed::new(&mut *input);
-        let magic = read_array(&mut summed)?;
+        let mut checksummed = Checksummed::new(&mut *input);
+        let magic = read_array(&mut checksummed)?;
         if magic != *MAGIC && magic != *MAGIC_V1 {
-            return Err(invalid("the file was not written by `etcdr undelete --to FILE`"));
+            return Err(invalid_data_error(
+                "the file was not written by `etcdr undelete --to FILE`",
+            ));
         }
 
-        let header = read_part(&mut summed, MAX_HEADER_BYTES)?;
+        let header = read_length_prefixed(&mut checksummed, MAX_HEADER_BYTES)?;
         let Header { from, objects, unread, not_found, identity } =
             serde_json::from_slice(&header)?;
-        let all = read_objects(&mut summed, objects)?;
+        let all = read_objects(&mut checksummed, objects)?;
 
-        if magic == *MAGIC && summed.trailer() != read_array::<40>(input)? {
-            return Err(invalid("the file's length or checksum is incorrect"));
+        if magic == *MAGIC && checksummed.trailer() != read_array::<40>(input)? {
+            return Err(invalid_data_error("the file's length or checksum is incorrect"));
         }
         if input.read(&mut [0])? != 0 {
-            return Err(invalid("the file has unexpected data after its end"));
+            return Err(invalid_data_error("the file has unexpected data after its end"));
         }
         Ok(Self { from, all, unread, not_found, identity })
     }
 }
 
 fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
-    let mut all = Vec::new();
-    let mut budget = MOST_HELD;
+    let mut objects = Vec::new();
+    let mut remaining_bytes = MOST_HELD;
     for _ in 0..count {
-        let [number] = read_array(input)?;
-        let origin = ORIGINS.into_iter().find(|origin| *origin as u8 == number);
-        let origin = origin.ok_or_else(|| invalid("an object has an unknown origin"))?;
-        let key = read_part(input, budget)?;
-        let value = read_part(input, budget - key.len())?;
+        let [discriminant] = read_array(input)?;
+        let origin = ORIGINS.into_iter().find(|origin| *origin as u8 == discriminant);
+        let origin = origin.ok_or_else(|| invalid_data_error("an object has an unknown origin"))?;
+        let key = read_length_prefixed(input, remaining_bytes)?;
+        let value = read_length_prefixed(input, remaining_bytes - key.len())?;
 
-        let weight = Object::weight(key.len() + value.len());
-        budget = budget.checked_sub(weight).ok_or_else(too_large)?;
-        all.push(Object { key: key.into(), value: value.into(), origin });
+        let object_bytes = Object::estimated_memory_bytes(key.len() + value.len());
+        remaining_bytes = remaining_bytes.checked_sub(object_bytes).ok_or_else(too_large_error)?;
+        objects.push(Object { key: key.into(), value: value.into(), origin });
     }
-    Ok(all)
+    Ok(objects)
 }
 
-/// Counts and hashes the bytes that pass.
-struct Summed<T> {
+/// A reader or writer that counts and hashes the bytes that pass through it.
+struct Checksummed<T> {
     inner: T,
     length: u64,
     hash: RunningSha256,
 }
 
-impl<T> Summed<T> {
+impl<T> Checksummed<T> {
     const fn new(inner: T) -> Self {
         Self { inner, length: 0, hash: RunningSha256::new() }
     }
 
-    fn add(&mut self, bytes: &[u8]) {
+    fn update(&mut self, bytes: &[u8]) {
         self.length += bytes.len() as u64;
         self.hash.update(bytes);
     }
 
+    /// Returns the file trailer: the number of bytes so far, followed by their SHA-256.
     fn trailer(self) -> Vec<u8> {
         [&self.length.to_be_bytes()[..], self.hash.finish().as_bytes()].concat()
     }
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for Checksummed<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(bytes)?;
-        self.add(&bytes[..count]);
+        self.update(&bytes[..count]);
         Ok(count)
     }
 
@@ -141,42 +145,47 @@ impl<W: Write> Write for Summed<W> {
     }
 }
 
-impl<R: Read> Read for Summed<R> {
+impl<R: Read> Read for Checksummed<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
-        self.add(&buffer[..count]);
+        self.update(&buffer[..count]);
         Ok(count)
     }
 }
 
-fn write_part(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
+fn write_length_prefixed(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
     out.write_all(&(bytes.len() as u64).to_be_bytes())?;
     out.write_all(bytes)
 }
 
-fn read_part(input: &mut dyn Read, max_bytes: usize) -> io::Result<Vec<u8>> {
+fn read_length_prefixed(input: &mut dyn Read, max_bytes: usize) -> io::Result<Vec<u8>> {
     let length = usize::try_from(u64::from_be_bytes(read_array(input)?)).ok();
-    let mut bytes = vec![0; length.filter(|length| *length <= max_bytes).ok_or_else(too_large)?];
-    fill(input, &mut bytes).map(|()| bytes)
+    let length = length.filter(|length| *length <= max_bytes).ok_or_else(too_large_error)?;
+
+    let mut bytes = vec![0; length];
+    read_exact(input, &mut bytes)?;
+    Ok(bytes)
 }
 
 fn read_array<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    fill(input, &mut bytes).map(|()| bytes)
+    read_exact(input, &mut bytes)?;
+    Ok(bytes)
 }
 
-fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<()> {
+/// Fills `buffer`, and reports an early end of the input as a truncated file.
+fn read_exact(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<()> {
     input.read_exact(buffer).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => invalid("the file is truncated"),
+        io::ErrorKind::UnexpectedEof => invalid_data_error("the file is truncated"),
         _ => error,
     })
 }
 
-fn too_large() -> io::Error {
-    invalid("the file exceeds the size limit for a single undelete")
+fn too_large_error() -> io::Error {
+    invalid_data_error("the file exceeds the size limit for a single undelete")
 }
 
-fn invalid(problem: &'static str) -> io::Error {
+fn invalid_data_error(problem: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, problem)
 }
 
@@ -184,7 +193,7 @@ fn invalid(problem: &'static str) -> io::Error {
 mod tests {
     use super::*;
 
-    fn read(mut bytes: &[u8]) -> Option<Objects> {
+    fn try_read(mut bytes: &[u8]) -> Option<Objects> {
         Objects::read(&mut bytes).ok()
     }
 
@@ -200,14 +209,14 @@ mod tests {
         let mut bytes = Vec::new();
         objects.write(&mut bytes).unwrap();
 
-        assert_eq!(read(&bytes), Some(objects));
-        assert_eq!(read(&[&bytes[..], b"x"].concat()), None);
+        assert_eq!(try_read(&bytes), Some(objects));
+        assert_eq!(try_read(&[&bytes[..], b"x"].concat()), None);
         for position in 0..bytes.len() {
-            assert_eq!(read(&bytes[..position]), None, "cut at {position}");
+            assert_eq!(try_read(&bytes[..position]), None, "cut at {position}");
             for mask in [0x03, 0x80] {
                 let mut changed = bytes.clone();
                 changed[position] ^= mask;
-                assert_eq!(read(&changed), None, "changed at {position}");
+                assert_eq!(try_read(&changed), None, "changed at {position}");
             }
         }
     }
@@ -218,6 +227,6 @@ mod tests {
             b"etcdr undelete 1\n\0\0\0\0\0\0\0\x26{\"from\":\"@r5\",\"objects\":1,\"unread\":[]}\
             \x01\0\0\0\0\0\0\0\x01k\0\0\0\0\0\0\0\x01v";
         let object = Object { key: "k".into(), value: "v".into(), origin: Origin::Kind };
-        assert_eq!(read(file).unwrap().all, [object]);
+        assert_eq!(try_read(file).unwrap().all, [object]);
     }
 }

@@ -1,7 +1,8 @@
-//! Decides whether a live cluster is the one that was backed up, or a restore of it.
+//! Determines whether a live cluster is the cluster that was backed up, or was restored from it.
 //!
-//! The etcd cluster ID is weak evidence: a restore can change it, and two clusters with the same
-//! peer URLs share it. Data is better evidence, because a restore keeps UIDs and revisions.
+//! The etcd cluster ID is weak evidence: a restore can change the ID, and two clusters with the
+//! same peer URLs have the same ID. The data is better evidence, because a restore preserves UIDs
+//! and revisions.
 
 use std::collections::BTreeMap;
 
@@ -16,46 +17,51 @@ use serde::{Deserialize, Serialize};
 use super::live::get;
 use crate::snapshots::get::{EncryptionConfig, Error, Found, Medium};
 
+/// The maximum number of keys that are sampled to identify a cluster.
 const MAX_SAMPLES: usize = 32;
-const MAX_SAMPLE_KEY: usize = 256;
+/// The maximum length of a sampled key or a UID.
+const MAX_SAMPLE_KEY_BYTES: usize = 256;
 
-/// Identifies the cluster that was backed up.
+/// The data that identifies the cluster that was backed up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceIdentity {
-    /// Its etcd cluster ID, if the backup records one.
+    /// The etcd cluster ID, if the backup records one.
     pub cluster_id: Option<ClusterId>,
-    /// The key and the UID of the namespace `kube-system`, which cannot be deleted.
+    /// The etcd key and the UID of the `kube-system` namespace, which cannot be deleted.
     system_namespace: Option<(String, String)>,
-    /// Without that namespace: some of the keys that were unchanged for the longest time.
-    samples: Vec<(Vec<u8>, Stamp)>,
+    /// A sample of the least recently modified keys. It is used only if `kube-system` is missing.
+    samples: Vec<(Vec<u8>, KeyFingerprint)>,
 }
 
-/// The create revision, the mod revision and the length of a value.
-type Stamp = (i64, i64, usize);
+/// A key's create revision, mod revision and value length.
+type KeyFingerprint = (i64, i64, usize);
 
 impl SourceIdentity {
+    /// Reads the cluster's identity from the records of a recovery point.
     pub(super) fn read(
         rows: &Rows<Medium>,
-        found: &Found,
+        matches: &Found,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
         for key in PREFIXES.map(|prefix| format!("{prefix}namespaces/kube-system")) {
-            let bytes = key.as_bytes();
-            let Some(version) = found.keys.get(bytes).or(found.containers.get(bytes)) else {
+            let key_bytes = key.as_bytes();
+            let Some(version) = matches.keys.get(key_bytes).or(matches.containers.get(key_bytes))
+            else {
                 continue;
             };
-            let uid = encryption.metadata(bytes, &rows.value(version.at)?.unwrap_or_default()).uid;
-            if !uid.is_empty() && uid.len() <= MAX_SAMPLE_KEY {
+            let uid =
+                encryption.metadata(key_bytes, &rows.value(version.at)?.unwrap_or_default()).uid;
+            if !uid.is_empty() && uid.len() <= MAX_SAMPLE_KEY_BYTES {
                 return Ok(Self { system_namespace: Some((key, uid)), ..Self::default() });
             }
         }
         Ok(Self { samples: sample_keys(rows)?, ..Self::default() })
     }
 
-    /// Compares the backup with a live cluster.
+    /// Compares the backup with a live cluster, and returns how the two are related.
     ///
     /// # Errors
-    /// Those of any call to etcd.
+    /// Fails if a request to etcd fails.
     pub async fn compare(
         &self,
         client: &Client,
@@ -70,23 +76,28 @@ impl SourceIdentity {
             shares_data = (!live_uid.is_empty()).then(|| live_uid == *uid);
         }
 
-        for (key, stamp) in self.samples.iter().take(MAX_SAMPLES) {
-            // The etcd user may lack the permission to read this key.
+        for (key, fingerprint) in self.samples.iter().take(MAX_SAMPLES) {
+            // Ignore errors, because the etcd user may not have permission to read this key.
             let live = get(client, key.clone().into()).await.ok().flatten();
-            if live
-                .is_some_and(|it| (it.create_revision, it.mod_revision, it.value.len()) == *stamp)
-            {
+            if live.is_some_and(|live| {
+                (live.create_revision, live.mod_revision, live.value.len()) == *fingerprint
+            }) {
                 shares_data = Some(true);
                 break;
             }
         }
 
-        let relation = relation(self.cluster_id.map(|id| id == cluster_id), shares_data);
+        let has_same_id = self.cluster_id.map(|id| id == cluster_id);
+        let relation = classify_relation(has_same_id, shares_data);
         Ok(UndeleteTarget { endpoint: client.endpoint().to_owned(), cluster_id, relation })
     }
 }
 
-const fn relation(has_same_id: Option<bool>, shares_data: Option<bool>) -> ClusterRelation {
+/// Classifies a live cluster by its ID and its data. `None` means that there is no evidence.
+const fn classify_relation(
+    has_same_id: Option<bool>,
+    shares_data: Option<bool>,
+) -> ClusterRelation {
     match (has_same_id, shares_data) {
         (_, Some(false)) | (Some(false), None) => ClusterRelation::Other,
         (Some(true), _) => ClusterRelation::Source,
@@ -95,17 +106,23 @@ const fn relation(has_same_id: Option<bool>, shares_data: Option<bool>) -> Clust
     }
 }
 
-fn sample_keys(rows: &Rows<Medium>) -> Result<Vec<(Vec<u8>, Stamp)>, Error> {
-    let choose = |at: RowKey, row: &KeyValue<'_>| {
-        let stamp = (!at.tombstone).then_some((row.create_revision.0, at.main.0, row.value.len()));
-        (row.key.len() <= MAX_SAMPLE_KEY).then(|| ((row.key.to_vec(), stamp), row.key.len()))
+/// Returns up to [`MAX_SAMPLES`] of the least recently modified keys, with their fingerprints.
+fn sample_keys(rows: &Rows<Medium>) -> Result<Vec<(Vec<u8>, KeyFingerprint)>, Error> {
+    let to_sample = |row_key: RowKey, row: &KeyValue<'_>| {
+        let fingerprint = (!row_key.tombstone).then_some((
+            row.create_revision.0,
+            row_key.main.0,
+            row.value.len(),
+        ));
+        (row.key.len() <= MAX_SAMPLE_KEY_BYTES)
+            .then(|| ((row.key.to_vec(), fingerprint), row.key.len()))
     };
 
     let mut samples = BTreeMap::new();
-    rows.select(&choose, &mut |(key, stamp)| {
+    rows.select(&to_sample, &mut |(key, fingerprint)| {
         samples.remove(&key);
-        if let Some(stamp) = stamp.filter(|_| samples.len() < MAX_SAMPLES) {
-            samples.insert(key, stamp);
+        if let Some(fingerprint) = fingerprint.filter(|_| samples.len() < MAX_SAMPLES) {
+            samples.insert(key, fingerprint);
         }
     })?;
     Ok(samples.into_iter().collect())
@@ -128,7 +145,7 @@ mod tests {
             (None, None, ClusterRelation::Unknown),
         ];
         for (has_same_id, shares_data, expected) in cases {
-            assert_eq!(relation(has_same_id, shares_data), expected, "{has_same_id:?}");
+            assert_eq!(classify_relation(has_same_id, shares_data), expected, "{has_same_id:?}");
         }
     }
 }

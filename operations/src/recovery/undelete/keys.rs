@@ -5,22 +5,24 @@ use etcdr_restore_engine::kubernetes::facts::{Owner, Reference};
 use etcdr_restore_engine::kubernetes::{DEFINITIONS, ObjectKey, ObjectKind, PREFIXES};
 use etcdr_schemas::escape::{key_text, shortened};
 
-pub(super) const ACCOUNTS: &str = "serviceaccounts";
-pub(super) const CLAIMS: &str = "persistentvolumeclaims";
+// The directories in which the API server stores each resource, relative to the registry root.
+pub(super) const SERVICE_ACCOUNTS: &str = "serviceaccounts";
+pub(super) const VOLUME_CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const VOLUMES: &str = "persistentvolumes";
 pub(super) const SERVICES: &str = "services/specs";
 pub(super) const SERVICE_CIDRS: &str = "servicecidrs";
 pub(super) const IP_ADDRESSES: &str = "ipaddresses";
 pub(super) const RANGES: &str = "ranges";
 
-/// The prefix under which an API server stores the built-in kinds.
+/// The key prefix under which an API server stores the built-in kinds, such as `/registry/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Root(&'static str);
+pub(super) struct RegistryRoot(&'static str);
 
-impl Root {
-    pub(super) fn of(key: &[u8]) -> Option<Self> {
+impl RegistryRoot {
+    /// Returns the registry root for an etcd key, or `None` if the key has no Kubernetes prefix.
+    pub(super) fn from_key(key: &[u8]) -> Option<Self> {
         let prefix = PREFIXES.into_iter().find(|prefix| key.starts_with(prefix.as_bytes()))?;
-        // OpenShift's own kinds have another prefix than their namespaces and owners.
+        // OpenShift stores its own kinds under a different prefix from their namespaces and owners.
         Some(Self(match prefix {
             "/openshift.io/" => "/kubernetes.io/",
             "openshift.io/" => "kubernetes.io/",
@@ -32,11 +34,12 @@ impl Root {
         self.0
     }
 
-    /// Returns the prefix of all keys in a directory.
-    pub(super) fn directory(self, directory: &str) -> Bytes {
+    /// Returns the prefix of all keys in a resource directory.
+    pub(super) fn directory_prefix(self, directory: &str) -> Bytes {
         self.key(directory, None, "")
     }
 
+    /// Returns the etcd key of an object. `namespace` is `None` for a cluster-scoped object.
     pub(super) fn key(self, directory: &str, namespace: Option<&str>, name: &str) -> Bytes {
         let directory = directory.trim_end_matches('/');
         match namespace {
@@ -45,71 +48,92 @@ impl Root {
         }
     }
 
-    pub(super) fn referenced(self, directory: &str, reference: &Reference) -> Bytes {
+    /// Returns the etcd key of the namespaced object that `reference` points to.
+    pub(super) fn reference_key(self, directory: &str, reference: &Reference) -> Bytes {
         self.key(directory, Some(&reference.namespace), &reference.name)
     }
 
-    pub(super) fn namespace(self, name: &str) -> Bytes {
+    pub(super) fn namespace_key(self, name: &str) -> Bytes {
         self.key("namespaces", None, name)
     }
 
-    /// Returns the key of the CRD that would define an object's kind.
-    pub(super) fn definition(self, object: &ObjectKey<'_>) -> Option<Bytes> {
+    /// Returns the key of the CRD that would define an object's kind, or `None` if the object's key
+    /// has no API group.
+    pub(super) fn crd_key(self, object: &ObjectKey<'_>) -> Option<Bytes> {
         object.group.map(|_| self.key(DEFINITIONS, None, &object.full_resource()))
     }
 
-    /// Returns the keys that an owner may have. A reference does not state the owner's scope.
+    /// Returns the possible keys of an owner. There may be two, because an owner reference does not
+    /// specify whether the owner is namespaced or cluster-scoped.
     pub(super) fn owner_keys(
         self,
         namespace: Option<&str>,
         owner: &Owner,
         kinds: &[ObjectKind],
     ) -> Vec<Bytes> {
-        let guess = || format!("{}/{}s", owner.group, owner.kind.to_lowercase());
-        let directory = kind_of(owner, kinds).map_or_else(guess, ObjectKind::key_directory);
+        let guess_directory = || format!("{}/{}s", owner.group, owner.kind.to_lowercase());
+        let directory =
+            find_owner_kind(owner, kinds).map_or_else(guess_directory, ObjectKind::key_directory);
         let scopes = namespace.map(Some).into_iter().chain([None]);
         scopes.map(|scope| self.key(&directory, scope, &owner.name)).collect()
     }
 
     /// Returns the key of the APIService that serves an owner's kind.
-    pub(super) fn api_service(self, owner: &Owner) -> Bytes {
+    pub(super) fn api_service_key(self, owner: &Owner) -> Bytes {
         let name = format!("{}.{}", owner.version, owner.group);
         self.key("apiregistration.k8s.io/apiservices", None, &name)
     }
 }
 
-pub(super) fn kind_of<'k>(owner: &Owner, kinds: &'k [ObjectKind]) -> Option<&'k ObjectKind> {
+pub(super) fn find_owner_kind<'k>(
+    owner: &Owner,
+    kinds: &'k [ObjectKind],
+) -> Option<&'k ObjectKind> {
     kinds.iter().find(|kind| kind.is_kind(&owner.group, &owner.kind))
 }
 
-/// Returns the keys of the namespace and of the CRD that an object needs.
-pub(super) fn containers_of(key: &[u8]) -> Vec<Bytes> {
-    let Some((root, object)) = Root::of(key).zip(ObjectKey::parse(key)) else { return Vec::new() };
-    let namespace = object.namespace.map(|name| root.namespace(name));
-    namespace.into_iter().chain(root.definition(&object)).collect()
+/// Returns the keys of an object's containers: the namespace and the CRD that it needs to exist.
+pub(super) fn container_keys(key: &[u8]) -> Vec<Bytes> {
+    let Some((root, object)) = RegistryRoot::from_key(key).zip(ObjectKey::parse(key)) else {
+        return Vec::new();
+    };
+    let namespace = object.namespace.map(|name| root.namespace_key(name));
+    namespace.into_iter().chain(root.crd_key(&object)).collect()
 }
 
-/// Returns the prefixes of the keys of a StatefulSet's claims. An ordinal follows each.
-pub(super) fn claim_prefixes(root: Root, set: &ObjectKey<'_>, templates: &[String]) -> Vec<Bytes> {
-    let prefix = |template| root.key(CLAIMS, set.namespace, &format!("{template}-{}-", set.name));
+/// Returns the key prefixes of a StatefulSet's PersistentVolumeClaims. The key of each claim is one
+/// of these prefixes followed by an ordinal.
+pub(super) fn claim_prefixes(
+    root: RegistryRoot,
+    stateful_set: &ObjectKey<'_>,
+    templates: &[String],
+) -> Vec<Bytes> {
+    let prefix = |template| {
+        root.key(
+            VOLUME_CLAIMS,
+            stateful_set.namespace,
+            &format!("{template}-{}-", stateful_set.name),
+        )
+    };
     templates.iter().map(prefix).collect()
 }
 
+/// Returns `true` if `key` consists of `prefix` and an ordinal. See [`claim_prefixes`].
 pub(super) fn is_claim_with_prefix(key: &[u8], prefix: &[u8]) -> bool {
     let is_ordinal = |rest: &[u8]| !rest.is_empty() && rest.iter().all(u8::is_ascii_digit);
     key.strip_prefix(prefix).is_some_and(is_ordinal)
 }
 
-/// Returns whether controllers create this object in every namespace.
+/// Returns `true` if controllers create this object in every new namespace.
 pub(super) fn is_created_with_namespace(object: &ObjectKey<'_>) -> bool {
     matches!(
         (object.group, object.resource, object.name),
-        (None, ACCOUNTS, "default") | (None, "configmaps", "kube-root-ca.crt")
+        (None, SERVICE_ACCOUNTS, "default") | (None, "configmaps", "kube-root-ca.crt")
     )
 }
 
-/// Names a key in a message: `secrets/db -n shop`.
-pub(super) fn describe(key: &[u8]) -> String {
+/// Formats a key for a message, for example as `secrets/db -n shop`.
+pub(super) fn describe_key(key: &[u8]) -> String {
     let text = ObjectKey::parse(key).map_or_else(|| key_text(key), |object| object.to_string());
     shortened(&text).into_owned()
 }

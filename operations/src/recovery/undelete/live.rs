@@ -1,4 +1,4 @@
-//! Reads the live objects that the rules compare the candidates with.
+//! Reads the objects in the live cluster that the preflight compares the candidates with.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -11,32 +11,34 @@ use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::report::undelete::PreviousVersion;
 use futures_util::{StreamExt as _, stream};
 
-use super::CONCURRENCY;
-use super::candidate::{Candidate, Content};
+use super::MAX_CONCURRENT_REQUESTS;
+use super::candidate::{Candidate, ObjectContent};
 use super::keys::{
-    ACCOUNTS, CLAIMS, IP_ADDRESSES, RANGES, Root, SERVICE_CIDRS, SERVICES, VOLUMES, containers_of,
-    kind_of,
+    IP_ADDRESSES, RANGES, RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, VOLUME_CLAIMS,
+    VOLUMES, container_keys, find_owner_kind,
 };
 use crate::snapshots::get::EncryptionConfig;
 
-/// Keys in one page of a listing.
-const PAGE_KEYS: i64 = 10_000;
+/// The maximum number of keys in one page of a range request.
+const MAX_KEYS_PER_PAGE: i64 = 10_000;
 
-/// The part of the live cluster that the candidates relate to.
+/// The objects in the live cluster that are related to the candidates.
 #[derive(Default)]
 pub(super) struct LiveState {
     pub(super) objects: BTreeMap<Bytes, LiveObject>,
     /// The built-in kinds, and the custom kinds of the owners' API groups.
     pub(super) kinds: Vec<ObjectKind>,
-    /// For the UID of an object that would be replaced by another one: a dependent's key.
+    /// Maps the UID of each live object that a replacement would remove to the key of one of its
+    /// dependents.
     pub(super) dependents: HashMap<String, Bytes>,
     /// The number of possible dependents that could not be decoded.
     pub(super) opaque_dependents: usize,
 }
 
+/// The revisions and the decoded content of a key in the live cluster.
 pub(super) struct LiveObject {
     pub(super) version: PreviousVersion,
-    pub(super) content: Content,
+    pub(super) content: ObjectContent,
 }
 
 impl LiveObject {
@@ -46,11 +48,13 @@ impl LiveObject {
             mod_revision: Revision(stored.mod_revision),
             version: stored.version,
         };
-        Self { version, content: Content::new(&stored.key, &stored.value, encryption) }
+        Self { version, content: ObjectContent::new(&stored.key, &stored.value, encryption) }
     }
 }
 
 impl LiveState {
+    /// Reads the live objects that are related to `candidates`. If `replace` is set, also searches
+    /// for the dependents of the objects that would be replaced.
     pub(super) async fn read(
         client: &Client,
         candidates: &[Candidate<'_>],
@@ -63,13 +67,16 @@ impl LiveState {
         let with_values = candidates.iter().filter(|candidate| !candidate.object.is_omitted());
         let mut keys: BTreeSet<_> =
             with_values.flat_map(|candidate| related_keys(candidate, &live.kinds)).collect();
-        for root in roots(candidates.iter().filter(|candidate| candidate.is("services"))) {
+        for root in
+            distinct_roots(candidates.iter().filter(|candidate| candidate.is_resource("services")))
+        {
             for directory in [SERVICES, SERVICE_CIDRS, RANGES] {
-                keys.extend(list_keys(client, root.directory(directory), |_| true).await?);
+                keys.extend(list_keys(client, root.directory_prefix(directory), |_| true).await?);
             }
         }
-        get_each(client, keys, |stored| {
-            // A copy, so that the key does not keep the whole response in memory.
+
+        get_each_key(client, keys, |stored| {
+            // Copy the key, so that it does not keep the whole response in memory.
             let key = Bytes::copy_from_slice(&stored.key);
             live.objects.insert(key, LiveObject::new(&stored, encryption));
         })
@@ -81,13 +88,17 @@ impl LiveState {
         Ok(live)
     }
 
-    /// Returns the objects whose keys start with `prefix`, as far as they were read.
-    pub(super) fn with_prefix(&self, prefix: Bytes) -> impl Iterator<Item = (&Bytes, &Content)> {
+    /// Returns the loaded objects whose keys start with `prefix`.
+    pub(super) fn with_prefix(
+        &self,
+        prefix: Bytes,
+    ) -> impl Iterator<Item = (&Bytes, &ObjectContent)> {
         let objects = self.objects.range(prefix.clone()..);
         let objects = objects.take_while(move |(key, _)| key.starts_with(&prefix));
         objects.map(|(key, object)| (key, &object.content))
     }
 
+    /// Adds the kinds that live CRDs define in the API groups of the candidates' owners.
     async fn read_custom_kinds(
         &mut self,
         client: &Client,
@@ -95,19 +106,20 @@ impl LiveState {
         encryption: &EncryptionConfig,
     ) -> Result<(), Error> {
         let owners = candidates.iter().flat_map(|candidate| candidate.content.owners());
-        let custom = owners.filter(|owner| kind_of(owner, &self.kinds).is_none());
-        let groups: BTreeSet<_> = custom.map(|owner| owner.group.as_str()).collect();
+        let custom_owners = owners.filter(|owner| find_owner_kind(owner, &self.kinds).is_none());
+        let groups: BTreeSet<_> = custom_owners.map(|owner| owner.group.as_str()).collect();
         if groups.is_empty() {
             return Ok(());
         }
 
-        let is_of_group = |key: &[u8]| {
+        let is_in_owner_group = |key: &[u8]| {
             let name = ObjectKey::parse(key).and_then(|object| object.name.split_once('.'));
             name.is_some_and(|(_, group)| groups.contains(group))
         };
-        for root in roots(candidates.iter()) {
-            let keys = list_keys(client, root.directory(DEFINITIONS), is_of_group).await?;
-            get_each(client, keys, |stored| {
+        for root in distinct_roots(candidates.iter()) {
+            let keys =
+                list_keys(client, root.directory_prefix(DEFINITIONS), is_in_owner_group).await?;
+            get_each_key(client, keys, |stored| {
                 let plaintext = encryption.open(&stored.key, &stored.value);
                 self.kinds.extend(plaintext.and_then(|value| ObjectKind::defined_by(&value)));
             })
@@ -116,42 +128,45 @@ impl LiveState {
         Ok(())
     }
 
-    /// Searches for the dependents of objects whose UID a replacement would change. etcd has no
-    /// index of them, so this reads their namespaces, or everything for a cluster-scoped object.
+    /// Searches for the dependents of live objects whose UID a replacement would change.
+    ///
+    /// etcd has no index of dependents, so this reads each affected namespace, or the whole
+    /// registry if one of the objects is cluster-scoped.
     async fn read_dependents(
         &mut self,
         client: &Client,
         candidates: &[Candidate<'_>],
         encryption: &EncryptionConfig,
     ) -> Result<(), Error> {
-        let mut uids = BTreeSet::new();
+        let mut replaced_uids = BTreeSet::new();
         let mut scopes = BTreeSet::new();
-        for candidate in candidates.iter().filter(|candidate| !candidate.is("namespaces")) {
+        for candidate in candidates.iter().filter(|candidate| !candidate.is_resource("namespaces"))
+        {
             if let Some((_, name)) = candidate.location
                 && let Some(live) = self.objects.get(candidate.key())
                 && !live.content.uid().is_empty()
                 && !live.content.has_same_uid(&candidate.content)
             {
-                uids.insert(live.content.uid());
+                replaced_uids.insert(live.content.uid());
                 scopes.insert(name.namespace);
             }
         }
-        if uids.is_empty() {
+        if replaced_uids.is_empty() {
             return Ok(());
         }
 
-        let may_depend = |key: &[u8]| {
+        let may_be_dependent = |key: &[u8]| {
             ObjectKey::parse(key).is_some_and(|object| {
                 let is_in_scope = scopes.contains(&None) || scopes.contains(&object.namespace);
                 is_in_scope && object.resource != "events"
             })
         };
-        for root in roots(candidates.iter()) {
-            let keys = list_keys(client, root.prefix().into(), may_depend).await?;
-            get_each(client, keys, |stored| {
-                let content = Content::new(&stored.key, &stored.value, encryption);
+        for root in distinct_roots(candidates.iter()) {
+            let keys = list_keys(client, root.prefix().into(), may_be_dependent).await?;
+            get_each_key(client, keys, |stored| {
+                let content = ObjectContent::new(&stored.key, &stored.value, encryption);
                 self.opaque_dependents += usize::from(content.is_opaque);
-                for uid in depends_on(&content).filter(|uid| uids.contains(uid)) {
+                for uid in dependency_uids(&content).filter(|uid| replaced_uids.contains(uid)) {
                     let key = || Bytes::copy_from_slice(&stored.key);
                     self.dependents.entry(uid.to_owned()).or_insert_with(key);
                 }
@@ -162,8 +177,9 @@ impl LiveState {
     }
 }
 
-/// Returns the UIDs of the objects without which a controller deletes this one.
-pub(super) fn depends_on(content: &Content) -> impl Iterator<Item = &str> {
+/// Returns the UIDs of an object's owners and, for a token Secret, of its ServiceAccount. A
+/// controller deletes the object when those objects are gone.
+pub(super) fn dependency_uids(content: &ObjectContent) -> impl Iterator<Item = &str> {
     let account = match content.details() {
         Details::Token(account) => Some(account.uid.as_str()),
         _ => None,
@@ -171,70 +187,74 @@ pub(super) fn depends_on(content: &Content) -> impl Iterator<Item = &str> {
     content.owners().iter().map(|owner| owner.uid.as_str()).chain(account)
 }
 
-fn roots<'a>(candidates: impl Iterator<Item = &'a Candidate<'a>>) -> BTreeSet<Root> {
+fn distinct_roots<'a>(
+    candidates: impl Iterator<Item = &'a Candidate<'a>>,
+) -> BTreeSet<RegistryRoot> {
     candidates.filter_map(|candidate| Some(candidate.location?.0)).collect()
 }
 
-/// Returns a candidate's own key, and the keys that the rules look up for it.
+/// Returns a candidate's own key and the keys that the preflight rules look up for the candidate.
 fn related_keys(candidate: &Candidate<'_>, kinds: &[ObjectKind]) -> Vec<Bytes> {
     let mut keys = vec![candidate.key().clone()];
     let Some((root, name)) = candidate.location else { return keys };
-    keys.extend(containers_of(candidate.key()));
+    keys.extend(container_keys(candidate.key()));
 
     for owner in candidate.content.owners() {
         keys.extend(root.owner_keys(name.namespace, owner, kinds));
-        keys.push(root.api_service(owner));
+        keys.push(root.api_service_key(owner));
     }
-    if candidate.is("endpoints") {
+    if candidate.is_resource("endpoints") {
         keys.push(root.key(SERVICES, name.namespace, name.name));
     }
 
     match candidate.content.details() {
         Details::Volume(volume) => {
-            keys.extend(volume.claim.iter().map(|claim| root.referenced(CLAIMS, claim)));
+            keys.extend(volume.claim.iter().map(|claim| root.reference_key(VOLUME_CLAIMS, claim)));
         }
         Details::Claim { volume, .. } => keys.push(root.key(VOLUMES, None, volume)),
-        Details::Token(account) => keys.push(root.referenced(ACCOUNTS, account)),
+        Details::Token(account) => keys.push(root.reference_key(SERVICE_ACCOUNTS, account)),
         Details::Service(service) => {
             let ips = service.cluster_ips.iter();
             keys.extend(ips.map(|ip| root.key(IP_ADDRESSES, None, &ip.to_string())));
         }
         Details::Backends(services) => {
-            keys.extend(services.iter().map(|service| root.referenced(SERVICES, service)));
+            keys.extend(services.iter().map(|service| root.reference_key(SERVICES, service)));
         }
         _ => {}
     }
     keys
 }
 
+/// Reads the current version of a key, or returns `None` if the key does not exist.
 pub(super) async fn get(client: &Client, key: Bytes) -> Result<Option<pb::KeyValue>, Error> {
     Ok(client.range(pb::RangeRequest { key, ..Default::default() }).await?.kvs.pop())
 }
 
-/// Passes each of the keys that exists to `visit`.
-pub(super) async fn get_each(
+/// Reads `keys` concurrently, and calls `visit` for each key that exists.
+pub(super) async fn get_each_key(
     client: &Client,
     keys: impl IntoIterator<Item = Bytes>,
     mut visit: impl FnMut(pb::KeyValue),
 ) -> Result<(), Error> {
-    let mut responses = stream::iter(keys).map(|key| get(client, key)).buffered(CONCURRENCY);
+    let mut responses =
+        stream::iter(keys).map(|key| get(client, key)).buffered(MAX_CONCURRENT_REQUESTS);
     while let Some(response) = responses.next().await {
         response?.into_iter().for_each(&mut visit);
     }
     Ok(())
 }
 
-/// `prefix` ends with a slash.
+/// Lists the keys under `prefix` that satisfy `is_wanted`. The prefix must end with a slash.
 async fn list_keys(
     client: &Client,
     prefix: Bytes,
     is_wanted: impl Fn(&[u8]) -> bool,
 ) -> Result<Vec<Bytes>, Error> {
     let mut request = pb::RangeRequest {
-        // The digit zero is the byte after the slash.
+        // `0` follows `/` in ASCII, so this range covers the whole prefix.
         range_end: [prefix.strip_suffix(b"/").unwrap_or(&prefix), b"0"].concat().into(),
         key: prefix,
-        limit: PAGE_KEYS,
+        limit: MAX_KEYS_PER_PAGE,
         keys_only: true,
         ..Default::default()
     };

@@ -1,4 +1,4 @@
-//! Compares the objects with the live cluster, and lists the writes.
+//! Plans an undelete by comparing the objects from a recovery point with the live cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Verdict};
 
 use super::candidate::Candidate;
-use super::keys::{VOLUMES, containers_of};
+use super::keys::{VOLUMES, container_keys};
 use super::live::LiveState;
 use super::preflight::{self, Decision};
 use super::{Object, schedule};
@@ -18,48 +18,50 @@ use crate::snapshots::get::EncryptionConfig;
 
 pub use super::preflight::Options;
 
-/// An object that is written.
+/// A planned write of one object to the live cluster.
 #[derive(Debug, Clone)]
 pub struct Lost {
-    /// The object.
+    /// The key and the value to write.
     pub object: Object,
-    /// The revision of the live value that it replaces.
+    /// The mod revision of the live value to replace, or `None` if the key does not exist.
     pub replaces: Option<Revision>,
+    /// The version of the live value to replace.
     pub(super) previous: Option<PreviousVersion>,
     pub(super) stage: usize,
     pub(super) transaction: usize,
-    /// The transactions that must not have failed.
+    /// The transactions that this write depends on. If one of them conflicts, this write is
+    /// skipped.
     pub(super) requires: Vec<usize>,
-    /// Its position in [`Plan::verdicts`].
+    /// The index of this object in [`Plan::verdicts`].
     pub(super) position: usize,
-    /// Whether both its key and its value are those of a Kubernetes object.
-    pub(super) is_object: bool,
+    /// Whether the key and the value both belong to a Kubernetes object.
+    pub(super) is_kubernetes_object: bool,
     pub(super) has_owners: bool,
     /// The volume whose disk Kubernetes would erase if this object were deleted again.
     pub(super) erases_volume: Option<String>,
 }
 
-/// The result of the preflight.
+/// The planned writes of an undelete, and the verdict for each object.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
-    /// The writes, in order.
+    /// The planned writes, in execution order.
     pub lost: Vec<Lost>,
-    /// The verdict on each object.
+    /// The verdict for each object.
     pub verdicts: Vec<ObjectVerdict>,
-    /// The number of requested objects that are already present.
+    /// The number of requested objects that are already present in the live cluster.
     pub left: usize,
-    /// The keys that are blocked because the recovery point has them, or their namespace or CRD,
-    /// only as terminating.
+    /// The keys that are blocked because the object, its namespace or its CRD was already
+    /// terminating at the recovery point.
     pub being_deleted: Vec<String>,
     /// The terminating namespaces and CRDs that objects would be written into.
     pub terminating: Vec<String>,
 }
 
 impl Plan {
-    /// Reads the related live objects, and gives each object a verdict. Writes nothing.
+    /// Reads the related live objects, and gives each object a verdict. Nothing is written.
     ///
     /// # Errors
-    /// Those of any call to etcd.
+    /// Fails if a request to etcd fails.
     pub async fn preflight(
         client: &Client,
         objects: &[Object],
@@ -76,7 +78,7 @@ impl Plan {
     /// Runs the preflight without `--force`.
     ///
     /// # Errors
-    /// Those of [`Plan::preflight`].
+    /// Fails if a request to etcd fails.
     #[deprecated(note = "use `Plan::preflight`")]
     pub async fn of(
         client: &Client,
@@ -88,9 +90,12 @@ impl Plan {
     }
 
     fn new(candidates: &[Candidate<'_>], live: &LiveState, decisions: &[Decision]) -> Self {
-        let stages = schedule::stages(candidates, decisions);
-        let terminating = candidates.iter().filter(|it| it.content.is_terminating());
-        let terminating: BTreeSet<_> = terminating.map(Candidate::key).collect();
+        let stages = schedule::assign_stages(candidates, decisions);
+        let terminating: BTreeSet<_> = candidates
+            .iter()
+            .filter(|candidate| candidate.content.is_terminating())
+            .map(Candidate::key)
+            .collect();
 
         let mut plan = Self::default();
         for (candidate, decision) in candidates.iter().zip(decisions) {
@@ -98,6 +103,7 @@ impl Plan {
             if decision.is_unneeded {
                 continue;
             }
+
             if decision.verdict.is_write() {
                 let previous = live.objects.get(key).map(|object| object.version);
                 let requires = decision.requires.iter().map(|index| decisions[*index].transaction);
@@ -109,17 +115,19 @@ impl Plan {
                     transaction: decision.transaction,
                     requires: requires.collect(),
                     position: plan.verdicts.len(),
-                    is_object: candidate.content.facts.is_some() || candidate.content.is_opaque,
+                    is_kubernetes_object: candidate.content.facts.is_some()
+                        || candidate.content.is_opaque,
                     has_owners: !candidate.content.owners().is_empty(),
-                    erases_volume: erased_volume(candidate, live),
+                    erases_volume: volume_erased_on_delete(candidate, live),
                 });
             }
 
             let was_terminating = terminating.contains(key)
-                || containers_of(key).iter().any(|container| terminating.contains(container));
+                || container_keys(key).iter().any(|container| terminating.contains(container));
             if decision.verdict == Verdict::Blocked && was_terminating {
                 plan.being_deleted.push(key_text(key));
             }
+
             plan.left += usize::from(decision.verdict == Verdict::Present);
             plan.verdicts.push(object_verdict(key, decision.verdict, decision.reasons.clone()));
         }
@@ -129,32 +137,35 @@ impl Plan {
         plan
     }
 
+    /// Returns the keys of the terminating namespaces and CRDs that objects would be written into.
     fn terminating_containers(&self, live: &LiveState) -> Vec<String> {
-        let containers = self.lost.iter().flat_map(|write| containers_of(&write.object.key));
-        let terminating = containers
-            .filter(|key| live.objects.get(key).is_some_and(|it| it.content.is_terminating()));
+        let containers = self.lost.iter().flat_map(|write| container_keys(&write.object.key));
+        let terminating = containers.filter(|key| {
+            live.objects.get(key).is_some_and(|object| object.content.is_terminating())
+        });
         terminating.collect::<BTreeSet<_>>().iter().map(|key| key_text(key)).collect()
     }
 
-    /// Counts the values that an API server with this configuration could not read, by their
-    /// encryption key.
+    /// Describes the values that an API server with the `encryption` configuration could not read.
+    /// Each entry names an encryption key or another cause, with the number of values affected.
     #[must_use]
     pub fn unreadable(&self, encryption: &EncryptionConfig) -> Vec<String> {
         let mut counts = BTreeMap::<String, u64>::new();
         for Object { key, value, .. } in self.lost.iter().map(|write| &write.object) {
             if encryption.open(key, value).is_none() {
-                let name = match encoding(value) {
+                let cause = match encoding(value) {
                     Encoding::Encrypted { provider, key } => format!("{provider} {key}"),
                     Encoding::Unknown { .. } => "malformed values".to_owned(),
                     _ => "unencrypted values without the provider `identity`".to_owned(),
                 };
-                *counts.entry(name).or_default() += 1;
+                *counts.entry(cause).or_default() += 1;
             }
         }
-        counts.into_iter().map(|(name, count)| format!("{name} ({count} values)")).collect()
+        counts.into_iter().map(|(cause, count)| format!("{cause} ({count} values)")).collect()
     }
 }
 
+/// Builds the report entry for an etcd key.
 pub(super) fn object_verdict(key: &[u8], verdict: Verdict, reasons: Vec<Reason>) -> ObjectVerdict {
     let (kind, namespace, name) = match ObjectKey::parse(key) {
         Some(object) => {
@@ -165,7 +176,8 @@ pub(super) fn object_verdict(key: &[u8], verdict: Verdict, reasons: Vec<Reason>)
     ObjectVerdict { kind, namespace, name, verdict, reasons, result: None }
 }
 
-fn erased_volume(candidate: &Candidate<'_>, live: &LiveState) -> Option<String> {
+/// Returns the name of the volume whose disk Kubernetes would erase if the candidate were deleted.
+fn volume_erased_on_delete(candidate: &Candidate<'_>, live: &LiveState) -> Option<String> {
     let (root, name) = candidate.location?;
     let (name, details) = match candidate.content.details() {
         Details::Claim { volume, .. } => {
@@ -176,7 +188,7 @@ fn erased_volume(candidate: &Candidate<'_>, live: &LiveState) -> Option<String> 
     };
 
     let Details::Volume(volume) = details else { return None };
-    let is_own = candidate.is(VOLUMES)
+    let is_released_on_delete = candidate.is_resource(VOLUMES)
         || volume.claim.as_ref().is_none_or(|claim| claim.uid == candidate.content.uid());
-    (is_own && volume.is_erased_on_release()).then(|| name.to_owned())
+    (is_released_on_delete && volume.is_erased_on_release()).then(|| name.to_owned())
 }

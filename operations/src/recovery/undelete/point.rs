@@ -1,8 +1,8 @@
-//! Chooses the recovery point when the user names only the objects.
+//! Chooses a recovery point when the user specifies only the objects to restore.
 //!
 //! The candidates are, in order: the revision before the most recent deletion in the change
-//! archive, the end of the archive, and the snapshots from the newest on. Each is read to check
-//! that it has the objects from before their deletion began.
+//! archive, the end of the archive, and the snapshots from newest to oldest. Each candidate is read
+//! to check that it contains the objects as they were before their deletion started.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
@@ -10,22 +10,23 @@ use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
-use super::keys::containers_of;
+use super::keys::container_keys;
 use crate::archive::{Finder, MomentName, lifecycle_history, start_of_last_deletion};
 use crate::snapshots::get::{self, EncryptionConfig, Error, KeySource, MOST_HELD, Search, Values};
 
-/// Most deletions are recent, so the archive is searched in growing periods.
+/// The periods of the change archive to search. They start short because most deletions are recent.
 const SEARCH_PERIODS: [TimeDelta; 4] =
     [TimeDelta::hours(1), TimeDelta::days(1), TimeDelta::days(7), TimeDelta::MAX];
+/// The maximum number of snapshots to search.
 const MAX_SNAPSHOTS: usize = 100;
 const TIME_FORMAT: &str = "%Y-%m-%d %H:%M:%S UTC";
 
 /// A recovery point that was chosen automatically.
 #[derive(Debug, Clone)]
 pub struct ChosenPoint {
-    /// A name that keeps referring to it: `@rREVISION` or a snapshot ID.
+    /// A stable name for the recovery point: `@rREVISION` or a snapshot ID.
     pub name: String,
-    /// The reason for the choice.
+    /// A notice that explains why this recovery point was chosen.
     pub notice: Notice,
 }
 
@@ -36,7 +37,7 @@ impl ChosenPoint {
 }
 
 /// Returns the latest recovery point before the selected objects were deleted, or `None` if no
-/// candidate has them. With `snapshot_only`, the change archive is ignored.
+/// candidate contains them. If `snapshot_only` is set, the change archive is ignored.
 ///
 /// # Errors
 /// Fails if the repository cannot be read or decrypted. Corrupt candidates are skipped.
@@ -46,20 +47,21 @@ pub async fn choose_point(
     snapshot_only: bool,
     encryption: &EncryptionConfig,
 ) -> Result<Option<ChosenPoint>, Error> {
-    let chooser = Chooser { finder, selector, encryption };
-    if !snapshot_only && let Some(point) = chooser.in_archive().await? {
+    let search = PointSearch { finder, selector, encryption };
+    if !snapshot_only && let Some(point) = search.search_archive().await? {
         return Ok(Some(point));
     }
-    chooser.in_snapshots().await
+    search.search_snapshots().await
 }
 
-struct Chooser<'a> {
+/// A search for a recovery point that contains the selected objects.
+struct PointSearch<'a> {
     finder: &'a Finder<'a>,
     selector: &'a Selector,
     encryption: &'a EncryptionConfig,
 }
 
-/// How many of the requested names a recovery point has, not counting terminating objects.
+/// The share of the requested names that a recovery point contains, excluding terminating objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Coverage {
     #[default]
@@ -68,12 +70,16 @@ enum Coverage {
     All,
 }
 
-impl Chooser<'_> {
-    async fn in_archive(&self) -> Result<Option<ChosenPoint>, Error> {
+impl PointSearch<'_> {
+    /// Searches the change archive for the revision before the objects were deleted. Falls back to
+    /// the end of the archive if that contains all of the objects.
+    async fn search_archive(&self) -> Result<Option<ChosenPoint>, Error> {
         let Self { finder, .. } = self;
-        let Some(end) = usable(finder.find(MomentName::Now, None).await)? else { return Ok(None) };
+        let Some(end) = default_if_unusable(finder.find(MomentName::Now, None).await)? else {
+            return Ok(None);
+        };
 
-        // Only a CRD knows the short names of its kind.
+        // The short names of custom kinds can only be resolved by reading their CRDs.
         let mut selector = self.selector.clone();
         if selector.needs_definitions() {
             let source = KeySource::moment(finder, &end).await?;
@@ -85,12 +91,12 @@ impl Chooser<'_> {
             let since =
                 finder.now.checked_sub_signed(period).unwrap_or(DateTime::<Utc>::UNIX_EPOCH);
             let history = lifecycle_history(finder, &selector, since).await?;
-            let starts = start_of_last_deletion(&history, &names);
+            let deletions = start_of_last_deletion(&history, &names);
 
             let is_whole_archive = history.since > since || period == TimeDelta::MAX;
-            if let Some(start) = starts.iter().min_by_key(|start| start.revision)
-                && (is_whole_archive || starts.len() == names.len())
-                && let Some(point) = self.before(start, &history).await?
+            if let Some(deletion) = deletions.iter().min_by_key(|deletion| deletion.revision)
+                && (is_whole_archive || deletions.len() == names.len())
+                && let Some(point) = self.point_before_deletion(deletion, &history).await?
             {
                 return Ok(Some(point));
             }
@@ -107,23 +113,25 @@ impl Chooser<'_> {
         Ok((coverage == Coverage::All).then(point))
     }
 
-    async fn before(
+    /// Returns the recovery point just before `deletion`, or `None` if it has none of the objects.
+    async fn point_before_deletion(
         &self,
-        start: &KeyChange,
+        deletion: &KeyChange,
         history: &KeyHistoryReport,
     ) -> Result<Option<ChosenPoint>, Error> {
-        let revision = Revision(start.revision.0.saturating_sub(1));
-        if self.coverage_at(revision, start.cluster_id).await? == Coverage::None {
+        let revision = Revision(deletion.revision.0.saturating_sub(1));
+        if self.coverage_at(revision, deletion.cluster_id).await? == Coverage::None {
             return Ok(None);
         }
 
         let name = match history.newest {
-            Some(newest) if newest != start.cluster_id => {
-                format!("@r{revision}@{}", start.cluster_id)
+            Some(newest) if newest != deletion.cluster_id => {
+                format!("@r{revision}@{}", deletion.cluster_id)
             }
             _ => format!("@r{revision}"),
         };
-        let mut reason = format!("just before the deletion at {}", start.at.format(TIME_FORMAT));
+
+        let mut reason = format!("just before the deletion at {}", deletion.at.format(TIME_FORMAT));
         if let Some(until) = history.until {
             reason += &format!("; changes are archived up to {}", until.format(TIME_FORMAT));
         }
@@ -134,49 +142,57 @@ impl Chooser<'_> {
         Ok(Some(ChosenPoint::new(name, &reason)))
     }
 
-    async fn in_snapshots(&self) -> Result<Option<ChosenPoint>, Error> {
+    /// Returns the newest snapshot that contains all of the objects or, failing that, some of them.
+    async fn search_snapshots(&self) -> Result<Option<ChosenPoint>, Error> {
         let Self { finder, .. } = self;
         let listing = finder.repository.list(finder.cluster).await?;
 
-        let mut partial = None;
+        let mut partial_match = None;
         for id in listing.ids.iter().take(MAX_SNAPSHOTS) {
             let coverage = async { self.coverage(KeySource::snapshot(finder, id).await?).await };
             let point = |reason| ChosenPoint::new(id.to_string(), reason);
-            match usable(coverage.await)? {
+            match default_if_unusable(coverage.await)? {
                 Coverage::All => {
                     return Ok(Some(point("the newest snapshot that contains these objects")));
                 }
-                Coverage::Some if partial.is_none() => {
-                    partial =
+                Coverage::Some if partial_match.is_none() => {
+                    partial_match =
                         Some(point("the newest snapshot that contains some of these objects"));
                 }
                 _ => {}
             }
         }
-        Ok(partial)
+        Ok(partial_match)
     }
 
-    async fn coverage_at(&self, revision: Revision, id: ClusterId) -> Result<Coverage, Error> {
+    async fn coverage_at(
+        &self,
+        revision: Revision,
+        cluster_id: ClusterId,
+    ) -> Result<Coverage, Error> {
         let coverage = async {
-            match self.finder.find(MomentName::Revision(revision), Some(id)).await? {
+            match self.finder.find(MomentName::Revision(revision), Some(cluster_id)).await? {
                 Some(point) => self.coverage(KeySource::moment(self.finder, &point).await?).await,
                 None => Ok(Coverage::None),
             }
         };
-        usable(coverage.await)
+        default_if_unusable(coverage.await)
     }
 
+    /// Reads `source` to determine how many of the requested names it contains.
     async fn coverage(&self, source: KeySource) -> Result<Coverage, Error> {
         let mut selector = self.selector.clone();
         let encryption = self.encryption.clone();
 
-        // An earlier version of a terminating namespace does not bring back its contents.
+        // A terminating namespace is not usable, because an earlier version of the namespace object
+        // does not restore its contents.
         if let Some(name) = selector.namespace.as_ref().filter(|_| selector.is_whole_namespace()) {
             selector.objects.extend(ObjectName::parse(&format!("namespaces/{name}")));
-            let found = get::read(source, selector, Values::Single).await?;
-            let mut versions = found.keys.iter();
-            let is_active =
-                versions.any(|(key, it)| !encryption.metadata(key, &it.value).is_being_deleted());
+            let matches = get::read(source, selector, Values::Single).await?;
+            let is_active = matches
+                .keys
+                .iter()
+                .any(|(key, version)| !encryption.metadata(key, &version.value).is_being_deleted());
             return Ok(if is_active { Coverage::All } else { Coverage::None });
         }
 
@@ -187,21 +203,22 @@ impl Chooser<'_> {
                 omits_value: &|_| true,
                 passes_over: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
             };
-            let found = search.run(&source.rows()?, selector)?;
+            let matches = search.run(&source.rows()?, selector)?;
 
             let is_terminating = |key: &[u8]| {
-                found
-                    .keys
-                    .get(key)
-                    .or(found.containers.get(key))
-                    .is_some_and(|it| it.is_passed_over)
+                let version = matches.keys.get(key).or(matches.containers.get(key));
+                version.is_some_and(|version| version.is_passed_over)
             };
-            let is_intact = |key: &[u8]| {
-                !is_terminating(key) && !containers_of(key).iter().any(|it| is_terminating(it))
+            let is_restorable = |key: &[u8]| {
+                !is_terminating(key)
+                    && !container_keys(key).iter().any(|container| is_terminating(container))
             };
-            let names = found.selector.split();
-            let has = |name: &&Selector| found.keys.keys().any(|it| name.fits(it) && is_intact(it));
-            Ok(match names.iter().filter(has).count() {
+            let is_covered = |name: &&Selector| {
+                matches.keys.keys().any(|key| name.fits(key) && is_restorable(key))
+            };
+
+            let names = matches.selector.split();
+            Ok(match names.iter().filter(is_covered).count() {
                 0 => Coverage::None,
                 count if count == names.len() => Coverage::All,
                 _ => Coverage::Some,
@@ -211,8 +228,8 @@ impl Chooser<'_> {
     }
 }
 
-/// Treats a candidate that is corrupt or not in the repository as empty.
-fn usable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
+/// Converts the error for a corrupt or missing recovery point into an empty result.
+fn default_if_unusable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
     match result {
         Err(Error::NotCovered { .. }) => Ok(T::default()),
         Err(error) if error.exit_code() == ExitCode::Damaged => Ok(T::default()),

@@ -1,9 +1,9 @@
-//! Gives each object a verdict. These functions are pure: their input is the candidates and the
-//! live objects that were read for them.
+//! Decides whether each object is written, skipped or blocked. The functions are pure: their only
+//! inputs are the candidates and the related live objects.
 //!
-//! Each object starts as a write, unless it is present or skipped. The rules then look at the
-//! cluster as it would be after all remaining writes. Blocking one object can therefore block
-//! others, and the rules run until nothing changes.
+//! Each object starts as a write, unless it is already present or is skipped. The rules then
+//! examine the cluster as it would be after all remaining writes. Blocking one object can therefore
+//! block others, so the rules are applied repeatedly until nothing changes.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -11,8 +11,8 @@ use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 
-use super::candidate::{Candidate, Content};
-use super::keys::{Root, SERVICES, containers_of, describe};
+use super::candidate::{Candidate, ObjectContent};
+use super::keys::{RegistryRoot, SERVICES, container_keys, describe_key};
 use super::live::{LiveObject, LiveState};
 use super::{Origin, skip};
 
@@ -24,28 +24,30 @@ mod storage;
 mod transactions;
 mod workloads;
 
-/// The longest chain of dependencies along which a block is followed.
+/// The number of rounds after which any write that still has dependencies is blocked. Each round
+/// propagates a block one step along a dependency chain.
 const MAX_ROUNDS: usize = 32;
 
 /// The flags that affect verdicts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
-    /// Overwrite live objects that differ.
+    /// Whether to overwrite live objects that differ from the backup.
     pub replace: bool,
-    /// Override the blocks of objects that were requested by name.
+    /// Whether to write blocked objects anyway, if they were requested by name.
     pub force: bool,
 }
 
-/// The decision about a candidate. Numbers are positions among the candidates.
+/// The result of the preflight for one candidate.
 #[derive(Debug, Clone)]
 pub(super) struct Decision {
     pub(super) verdict: Verdict,
     pub(super) reasons: Vec<Reason>,
-    /// The writes that must not come later than this one.
+    /// The indexes of the candidates that must be written before this one or together with it.
     pub(super) requires: Vec<usize>,
-    /// Writes with the same number share one transaction.
+    /// The transaction number. Writes with the same number are committed together.
     pub(super) transaction: usize,
-    /// Whether it is a dependency that no write needs, so that it is neither written nor reported.
+    /// Whether the candidate is a dependency that no write needs. If so, it is neither written nor
+    /// reported.
     pub(super) is_unneeded: bool,
 }
 
@@ -64,13 +66,15 @@ pub(super) fn decide(
     preflight.decisions
 }
 
-/// The state that the rules read.
+/// The inputs of the rules, and the decisions so far.
 struct Preflight<'a> {
     candidates: &'a [Candidate<'a>],
     live: &'a LiveState,
     options: Options,
-    by_key: BTreeMap<&'a [u8], usize>,
-    by_uid: HashMap<&'a str, usize>,
+    /// The index of each candidate, by etcd key.
+    index_by_key: BTreeMap<&'a [u8], usize>,
+    /// The index of each candidate, by UID.
+    index_by_uid: HashMap<&'a str, usize>,
     allocations: services::Allocations<'a>,
     decisions: Vec<Decision>,
 }
@@ -78,27 +82,30 @@ struct Preflight<'a> {
 /// The Kubernetes object that a rule examines.
 #[derive(Clone, Copy)]
 struct Subject<'a> {
-    root: Root,
+    root: RegistryRoot,
     name: ObjectKey<'a>,
     key: &'a [u8],
-    content: &'a Content,
-    /// The live object that it would replace.
+    content: &'a ObjectContent,
+    /// The live object that this object would replace.
     replaced: Option<&'a LiveObject>,
 }
 
-/// What the rules found for one object.
+/// The results of applying the rules to one object.
 #[derive(Default)]
-struct Findings {
+struct RuleFindings {
+    /// The reasons why the object must not be written.
     blocks: Vec<Reason>,
+    /// The warnings and notes that do not block the write.
     remarks: Vec<Reason>,
+    /// The indexes of the writes that the object depends on.
     requires: Vec<usize>,
-    /// The owners among the required writes.
+    /// The indexes of the required writes that are owners of the object.
     owners: Vec<usize>,
-    /// The claim of a volume, or the volume of a claim, if it is written too.
+    /// The index of the volume's claim or of the claim's volume, if that object is also written.
     binding: Option<usize>,
 }
 
-impl Findings {
+impl RuleFindings {
     fn block(&mut self, code: ReasonCode, text: impl Into<String>) {
         self.blocks.push(Reason::warning(code, text));
     }
@@ -111,36 +118,40 @@ impl Findings {
         self.remarks.push(Reason::note(code, text));
     }
 
-    fn block_for(&mut self, dependency: &[u8]) {
-        let text = format!("it needs {}, which is blocked", describe(dependency));
+    /// Blocks the object because its dependency with the given key is blocked.
+    fn block_for_dependency(&mut self, dependency: &[u8]) {
+        let text = format!("it needs {}, which is blocked", describe_key(dependency));
         self.block(ReasonCode::Dependency, text);
     }
 }
 
 impl<'a> Preflight<'a> {
     fn new(candidates: &'a [Candidate<'a>], live: &'a LiveState, options: Options) -> Self {
-        let numbered = candidates.iter().zip(0..);
-        let with_uid = numbered.clone().filter(|(it, _)| !it.content.uid().is_empty());
+        let indexed = candidates.iter().zip(0..);
+        let with_uid = indexed.clone().filter(|(candidate, _)| !candidate.content.uid().is_empty());
         let mut preflight = Self {
             candidates,
             live,
             options,
-            by_key: numbered.map(|(candidate, index)| (&**candidate.key(), index)).collect(),
-            by_uid: with_uid.map(|(candidate, index)| (candidate.content.uid(), index)).collect(),
+            index_by_key: indexed.map(|(candidate, index)| (&**candidate.key(), index)).collect(),
+            index_by_uid: with_uid
+                .map(|(candidate, index)| (candidate.content.uid(), index))
+                .collect(),
             allocations: services::Allocations::new(live),
             decisions: Vec::new(),
         };
 
-        let decide = |(candidate, transaction)| {
+        let initial_decision = |(candidate, transaction)| {
             let (verdict, reason) = preflight.initial_verdict(candidate);
             let reasons = Vec::from_iter(reason);
             Decision { verdict, reasons, requires: Vec::new(), transaction, is_unneeded: false }
         };
-        preflight.decisions = candidates.iter().zip(0..).map(decide).collect();
+        preflight.decisions = candidates.iter().zip(0..).map(initial_decision).collect();
         preflight
     }
 
-    /// Decides what does not depend on other verdicts. `--force` overrides none of this.
+    /// Returns the verdict that does not depend on other candidates' verdicts. `--force` cannot
+    /// override it.
     fn initial_verdict(&self, candidate: &Candidate<'_>) -> (Verdict, Option<Reason>) {
         let origin = candidate.object.origin;
         if is_internal(candidate.key()) {
@@ -155,16 +166,21 @@ impl<'a> Preflight<'a> {
         }
 
         let live = self.live.objects.get(candidate.key());
-        if let Some(kept) = live.and_then(|live| replacement::keep(candidate, live, self.options)) {
-            return kept;
+        if let Some(verdict) =
+            live.and_then(|live| replacement::verdict_if_kept(candidate, live, self.options))
+        {
+            return verdict;
         }
         if candidate.content.is_terminating() {
             let text = "its deletion had already begun; choose an earlier recovery point";
             return (Verdict::Blocked, Some(Reason::warning(ReasonCode::Terminating, text)));
         }
-        (if live.is_some() { Verdict::Replace } else { Verdict::Create }, None)
+
+        let verdict = if live.is_some() { Verdict::Replace } else { Verdict::Create };
+        (verdict, None)
     }
 
+    /// Returns the reason to skip a candidate that Kubernetes manages or may manage.
     fn skip_reason(&self, candidate: &Candidate<'_>) -> Option<Reason> {
         let (root, name) = candidate.location?;
         let is_managed = match candidate.object.origin {
@@ -176,82 +192,91 @@ impl<'a> Preflight<'a> {
             }
             Origin::Bulk => {
                 skip::is_managed(&name, || candidate.content.facts.as_deref().cloned())
-                    || candidate.is("endpoints") && self.has_managed_endpoints(root, &name)
+                    || candidate.is_resource("endpoints") && self.has_managed_endpoints(root, &name)
             }
             _ => false,
         };
+
         let text =
             "it is managed by Kubernetes; to restore it, specify its kind or add --all-kinds";
         is_managed.then(|| Reason::note(ReasonCode::ControllerManaged, text))
     }
 
-    fn has_managed_endpoints(&self, root: Root, endpoints: &ObjectKey<'_>) -> bool {
+    /// Returns `true` if Kubernetes manages the Endpoints of the Service with the same name.
+    fn has_managed_endpoints(&self, root: RegistryRoot, endpoints: &ObjectKey<'_>) -> bool {
         let key = root.key(SERVICES, endpoints.namespace, endpoints.name);
-        let backed_up = self.by_key.get(&*key).map(|index| &self.candidates[*index].content);
-        let service = backed_up.or_else(|| self.live_content(&key)).map(Content::details);
+        let backed_up = self.index_by_key.get(&*key).map(|index| &self.candidates[*index].content);
+        let service = backed_up.or_else(|| self.live_content(&key)).map(ObjectContent::details);
         matches!(service, Some(Details::Service(service)) if service.has_managed_endpoints)
     }
 
-    /// Applies the rules to every remaining write, and returns whether one of them was dropped.
-    fn apply_rules(&mut self, is_too_deep: bool) -> bool {
+    /// Applies the rules to every remaining write. Returns `true` if any write was blocked or
+    /// skipped.
+    fn apply_rules(&mut self, exceeds_max_rounds: bool) -> bool {
         let writes = (0..self.candidates.len()).filter(|index| self.is_written(*index));
         let findings: BTreeMap<_, _> = writes.map(|index| (index, self.examine(index))).collect();
-        let groups = transactions::group(self.candidates, &findings);
+        let groups = transactions::group_writes(self.candidates, &findings);
 
         let mut dropped = Vec::new();
-        for (index, mut found) in findings {
+        for (index, mut object_findings) in findings {
             let origin = self.candidates[index].object.origin;
             if self.options.force && origin == Origin::Name {
                 let overridden =
                     |block: Reason| Reason::note(block.code, format!("forced: {}", block.text));
-                found.remarks.extend(std::mem::take(&mut found.blocks).into_iter().map(overridden));
+                object_findings.remarks.extend(
+                    std::mem::take(&mut object_findings.blocks).into_iter().map(overridden),
+                );
             }
-            if is_too_deep && !found.requires.is_empty() {
-                found.block(ReasonCode::Dependency, "its chain of dependencies is too long");
+            if exceeds_max_rounds && !object_findings.requires.is_empty() {
+                object_findings
+                    .block(ReasonCode::Dependency, "its chain of dependencies is too long");
             }
 
-            let is_skipped = origin == Origin::Bulk && owners::are_all_skipped(self, index);
+            let is_skipped = origin == Origin::Bulk && owners::are_all_owners_skipped(self, index);
             let decision = &mut self.decisions[index];
-            decision.requires = found.requires;
+            decision.requires = object_findings.requires;
             decision.transaction = groups.transaction_of(index);
             decision.reasons = if is_skipped {
                 dropped.push((index, Verdict::Skipped));
                 vec![Reason::note(ReasonCode::ControllerManaged, "its owner is skipped")]
-            } else if found.blocks.is_empty() {
-                found.remarks
+            } else if object_findings.blocks.is_empty() {
+                object_findings.remarks
             } else {
                 dropped.push((index, Verdict::Blocked));
-                found.blocks
+                object_findings.blocks
             };
         }
 
-        // The size of a transaction is final only when no other rule drops a write.
+        // Transaction sizes are final only after the other rules have stopped dropping writes.
         if dropped.is_empty() {
-            for (index, reason) in groups.oversized(self.candidates) {
+            for (index, reason) in groups.find_oversized(self.candidates) {
                 self.decisions[index].reasons = vec![reason];
                 dropped.push((index, Verdict::Blocked));
             }
         }
+
         for (index, verdict) in &dropped {
             self.decisions[*index].verdict = *verdict;
         }
         !dropped.is_empty()
     }
 
-    fn examine(&self, index: usize) -> Findings {
-        let mut findings = Findings::default();
+    /// Applies every rule to the candidate at `index`.
+    fn examine(&self, index: usize) -> RuleFindings {
+        let mut findings = RuleFindings::default();
         let Some(subject) = self.subject(index) else { return findings };
 
         if subject.content.is_opaque {
             let text = "it cannot be decoded (KMS or CBOR), so it was not checked";
-            // Writing one of these unchecked can destroy data.
+            // Writing a PersistentVolume or a Job without checking it can destroy data.
             if matches!(subject.name.resource, "persistentvolumes" | "jobs") {
                 findings.block(ReasonCode::Unchecked, text);
             } else {
                 findings.warn(ReasonCode::Unchecked, text);
             }
         }
-        for container in containers_of(subject.key) {
+
+        for container in container_keys(subject.key) {
             self.require(&container, &mut findings);
         }
 
@@ -269,36 +294,40 @@ impl<'a> Preflight<'a> {
         findings
     }
 
-    /// Keeps the dependencies that a requested write requires or shares a transaction with.
+    /// Marks a dependency as unneeded unless a requested write requires it or shares its
+    /// transaction. Blocked dependencies remain in the report if any requested object is blocked.
     fn drop_unneeded_dependencies(&mut self) {
         let is_requested =
             |index: &usize| self.candidates[*index].object.origin != Origin::Dependency;
-        let all = 0..self.candidates.len();
-        let writes = || all.clone().filter(|index| self.is_written(*index));
+        let indexes = 0..self.candidates.len();
+        let writes = || indexes.clone().filter(|index| self.is_written(*index));
         let transaction_of = |index: usize| self.decisions[index].transaction;
 
         let mut needed: HashSet<_> = writes().filter(is_requested).map(transaction_of).collect();
-        // The longest chain leads from a requested object through a claim to its namespace.
+        // Two passes cover the longest chain: a requested object, its claim, and the claim's
+        // namespace.
         for _ in 0..2 {
-            let kept = writes().filter(|index| needed.contains(&transaction_of(*index)));
-            let required = kept.flat_map(|index| self.decisions[index].requires.iter().copied());
+            let needed_writes = writes().filter(|index| needed.contains(&transaction_of(*index)));
+            let required =
+                needed_writes.flat_map(|index| self.decisions[index].requires.iter().copied());
             needed.extend(required.map(transaction_of).collect::<Vec<_>>());
         }
 
         let is_blocked = |index: usize| self.decisions[index].verdict == Verdict::Blocked;
-        let is_any_blocked = all.clone().filter(is_requested).any(is_blocked);
+        let is_any_blocked = indexes.clone().filter(is_requested).any(is_blocked);
         let is_needed = |index: &usize| {
             is_requested(index)
                 || self.is_written(*index) && needed.contains(&transaction_of(*index))
                 || is_any_blocked && is_blocked(*index)
         };
-        for index in all.clone().filter(|index| !is_needed(index)).collect::<Vec<_>>() {
+        for index in indexes.clone().filter(|index| !is_needed(index)).collect::<Vec<_>>() {
             self.decisions[index].is_unneeded = true;
         }
     }
 
-    // What the rules ask.
+    // Queries for the rules.
 
+    /// Returns the candidate at `index` as the subject of a rule, or `None` for a plain key.
     fn subject(&self, index: usize) -> Option<Subject<'a>> {
         let candidate = &self.candidates[index];
         let (root, name) = candidate.location?;
@@ -310,31 +339,31 @@ impl<'a> Preflight<'a> {
         self.decisions[index].verdict.is_write()
     }
 
-    /// Returns the position of the candidate that is written to a key.
-    fn write_to(&self, key: &[u8]) -> Option<usize> {
-        self.by_key.get(key).copied().filter(|index| self.is_written(*index))
+    /// Returns the index of the candidate that will be written to `key`, if any.
+    fn find_write(&self, key: &[u8]) -> Option<usize> {
+        self.index_by_key.get(key).copied().filter(|index| self.is_written(*index))
     }
 
     fn has_verdict(&self, key: &[u8], verdict: Verdict) -> bool {
-        self.by_key.get(key).is_some_and(|index| self.decisions[*index].verdict == verdict)
+        self.index_by_key.get(key).is_some_and(|index| self.decisions[*index].verdict == verdict)
     }
 
-    fn live_content(&self, key: &[u8]) -> Option<&'a Content> {
+    fn live_content(&self, key: &[u8]) -> Option<&'a ObjectContent> {
         self.live.objects.get(key).map(|object| &object.content)
     }
 
-    /// Returns what a key holds after all remaining writes.
-    fn future_content(&self, key: &[u8]) -> Option<&'a Content> {
-        let written = self.write_to(key).map(|index| &self.candidates[index].content);
+    /// Returns the content that `key` will have after all remaining writes.
+    fn future_content(&self, key: &[u8]) -> Option<&'a ObjectContent> {
+        let written = self.find_write(key).map(|index| &self.candidates[index].content);
         written.or_else(|| self.live_content(key))
     }
 
-    /// Orders the subject after the write to `key`, and blocks it if `key` stays missing because
-    /// of a block.
-    fn require(&self, key: &[u8], findings: &mut Findings) {
-        findings.requires.extend(self.write_to(key));
+    /// Records that the subject depends on `key`. The subject is ordered after the write to `key`,
+    /// and is blocked if that write is blocked and the live cluster lacks the key.
+    fn require(&self, key: &[u8], findings: &mut RuleFindings) {
+        findings.requires.extend(self.find_write(key));
         if self.has_verdict(key, Verdict::Blocked) && self.live_content(key).is_none() {
-            findings.block_for(key);
+            findings.block_for_dependency(key);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Builds the report of a plan. With the undo instructions it is the receipt, which has no values.
+//! Builds the preview and the receipt of an undelete. The receipt adds the undo instructions to the
+//! preview, and contains no values.
 //!
 //! Created Kubernetes objects are deleted with kubectl, so that finalizers and allocators run.
 //! `undelete --undo` reverts every other write.
@@ -17,20 +18,21 @@ use super::plan::{Lost, Plan, object_verdict};
 use super::undo::value_checksum;
 use super::write::Outcome;
 
-/// Names in one command. Linux limits the argument of `bash -c` to 128 KiB.
+/// The maximum number of names in one kubectl command. Linux limits the argument of `bash -c` to
+/// 128 KiB.
 const MAX_NAMES_PER_COMMAND: usize = 200;
 
-/// The commands that undo instructions start with, quoted for a shell.
+/// The shell-quoted commands from which the undo instructions are built.
 #[derive(Debug, Clone)]
 pub struct UndoTools {
-    /// `kubectl`, with any flags that select the target.
+    /// `kubectl`, with any flags that select the target cluster.
     pub kubectl: String,
-    /// The whole `undelete --undo` command for this receipt.
+    /// The complete `undelete --undo` command for this receipt.
     pub undo: String,
 }
 
 impl Plan {
-    /// Returns the report of a preview.
+    /// Returns a report of the planned writes, without results or undo instructions.
     #[must_use]
     pub fn preview(&self, objects: &Objects) -> UndeleteReport {
         UndeleteReport {
@@ -46,8 +48,10 @@ impl Plan {
         }
     }
 
-    /// Turns a preview into a receipt. Without an outcome, it is the receipt to store before the
-    /// first write, and covers all planned writes. `before` is etcd's revision at that time.
+    /// Turns a preview into a receipt by adding the results and the undo instructions.
+    ///
+    /// If `outcome` is `None`, the receipt covers all planned writes, and is meant to be stored
+    /// before the first write. `before` is etcd's revision before the first write.
     #[must_use]
     pub fn receipt(
         &self,
@@ -73,11 +77,15 @@ impl Plan {
             };
             let revision = state.and_then(|state| state.revision);
 
-            let name = ObjectKey::parse(&write.object.key).filter(suits_kubectl);
-            match name.filter(|_| write.is_object && write.previous.is_none()) {
+            let name = ObjectKey::parse(&write.object.key).filter(is_safe_for_kubectl);
+            match name.filter(|_| write.is_kubernetes_object && write.previous.is_none()) {
                 _ if !may_exist => {}
                 Some(name) => {
-                    deletions.push(Deletion { write, name, is_certain: revision.is_some() });
+                    deletions.push(KubectlDeletion {
+                        write,
+                        name,
+                        is_write_certain: revision.is_some(),
+                    });
                 }
                 None => report.undo_entries.push(UndoEntry {
                     key: STANDARD.encode(&write.object.key),
@@ -94,13 +102,14 @@ impl Plan {
         report
     }
 
+    /// Adds the result of each write, and the totals, to `report`.
     fn add_results(&self, report: &mut UndeleteReport, outcome: &Outcome<'_>) {
-        let mut missing = Vec::new();
+        let mut not_restored = Vec::new();
         for write in &self.lost {
             let state = outcome.states.get(&write.position);
             let result = state.map_or(WriteResult::NotWritten, |state| state.result);
             if !matches!(result, WriteResult::Written | WriteResult::Confirmed) {
-                missing.push(&*write.object.key);
+                not_restored.push(&*write.object.key);
             }
             if let Some(object) = report.objects.get_mut(write.position) {
                 object.result = Some(result);
@@ -108,9 +117,9 @@ impl Plan {
             }
         }
 
-        report.back = Some((self.lost.len() - missing.len()) as u64);
+        report.back = Some((self.lost.len() - not_restored.len()) as u64);
         report.overtaken = outcome.overtaken as u64;
-        report.not_back = group_by_kind(missing);
+        report.not_back = group_by_kind(not_restored);
     }
 }
 
@@ -127,25 +136,27 @@ pub fn group_by_kind<'k>(keys: impl IntoIterator<Item = &'k [u8]>) -> Vec<LostOb
 }
 
 /// A created object that kubectl can delete.
-struct Deletion<'p> {
+struct KubectlDeletion<'p> {
     write: &'p Lost,
     name: ObjectKey<'p>,
-    /// Whether the write is known to have happened.
-    is_certain: bool,
+    /// Whether the object is known to have been written.
+    is_write_certain: bool,
 }
 
-impl Deletion<'_> {
+impl KubectlDeletion<'_> {
+    /// Returns `true` for a namespace or a CRD, whose deletion also deletes the objects in it.
     fn is_container(&self) -> bool {
         self.name.is_namespace() || self.name.is_definition()
     }
 }
 
-fn kubectl_commands(deletions: &[Deletion<'_>], kubectl: &str) -> Vec<String> {
-    // The undo must not erase a disk that was there before.
+/// Returns the kubectl commands that delete the created objects, with namespaces and CRDs last.
+fn kubectl_commands(deletions: &[KubectlDeletion<'_>], kubectl: &str) -> Vec<String> {
+    // Retain the volumes first, because the undo must not erase a disk that already existed.
     let volumes = deletions.iter().filter_map(|deletion| deletion.write.erases_volume.as_deref());
     let retain = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
     let mut commands: Vec<_> = volumes
-        .filter(|volume| is_plain_word(volume))
+        .filter(|volume| is_safe_argument(volume))
         .map(|volume| format!("{kubectl} patch persistentvolumes {volume} -p {retain}"))
         .collect();
     commands.sort_unstable();
@@ -153,7 +164,7 @@ fn kubectl_commands(deletions: &[Deletion<'_>], kubectl: &str) -> Vec<String> {
 
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for deletion in deletions {
-        let Deletion { name, .. } = deletion;
+        let KubectlDeletion { name, .. } = deletion;
         let group = (deletion.is_container(), name.full_resource(), name.namespace);
         groups.entry(group).or_default().push(deletion);
     }
@@ -161,20 +172,29 @@ fn kubectl_commands(deletions: &[Deletion<'_>], kubectl: &str) -> Vec<String> {
     for ((_, kind, namespace), group) in groups {
         let namespace = namespace.map(|name| format!(" -n {name}")).unwrap_or_default();
         // kubectl would wait for a claim until a later command has deleted the pods that use it.
-        let wait = if kind.starts_with("persistentvolume") { " --wait=false" } else { "" };
+        let wait_flag = if kind.starts_with("persistentvolume") { " --wait=false" } else { "" };
         // An earlier command may have deleted an owner.
-        let may_be_gone = group.iter().any(|it| it.write.has_owners || !it.is_certain);
-        let lenient = if may_be_gone { " --ignore-not-found" } else { "" };
+        let may_be_gone =
+            group.iter().any(|deletion| deletion.write.has_owners || !deletion.is_write_certain);
+        let ignore_flag = if may_be_gone { " --ignore-not-found" } else { "" };
 
         for chunk in group.chunks(MAX_NAMES_PER_COMMAND) {
-            let names = chunk.iter().map(|it| it.name.name).collect::<Vec<_>>().join(" ");
-            commands.push(format!("{kubectl} delete {kind}{namespace} {names}{wait}{lenient}"));
+            let names =
+                chunk.iter().map(|deletion| deletion.name.name).collect::<Vec<_>>().join(" ");
+            commands.push(format!(
+                "{kubectl} delete {kind}{namespace} {names}{wait_flag}{ignore_flag}"
+            ));
         }
     }
     commands
 }
 
-fn undo_limits(entries: &[UndoEntry], deletions: &[Deletion<'_>], before: Revision) -> Vec<String> {
+/// Returns the caveats that apply to the undo instructions.
+fn undo_limits(
+    entries: &[UndoEntry],
+    deletions: &[KubectlDeletion<'_>],
+    before: Revision,
+) -> Vec<String> {
     let mut limits = Vec::new();
     if entries.iter().any(|entry| entry.previous.is_some()) {
         limits.push(format!(
@@ -190,14 +210,14 @@ fn undo_limits(entries: &[UndoEntry], deletions: &[Deletion<'_>], before: Revisi
                 .to_owned(),
         );
     }
-    if deletions.iter().any(|deletion| !deletion.is_certain) {
+    if deletions.iter().any(|deletion| !deletion.is_write_certain) {
         limits.push(
             "Some writes may not have happened. kubectl deletes by name, so first check that no \
              other client has created these objects."
                 .to_owned(),
         );
     }
-    if deletions.iter().any(Deletion::is_container) {
+    if deletions.iter().any(KubectlDeletion::is_container) {
         limits.push(
             "Deleting a namespace or a CRD also deletes any objects that have been added to it \
              since the undelete."
@@ -207,12 +227,12 @@ fn undo_limits(entries: &[UndoEntry], deletions: &[Deletion<'_>], before: Revisi
     limits
 }
 
-/// Returns whether neither a shell nor kubectl can misread a part of the name.
-fn suits_kubectl(object: &ObjectKey<'_>) -> bool {
+/// Returns `true` if neither a shell nor kubectl can misinterpret any part of the object's name.
+fn is_safe_for_kubectl(object: &ObjectKey<'_>) -> bool {
     let parts = [object.group, Some(object.resource), object.namespace, Some(object.name)];
-    parts.into_iter().flatten().all(is_plain_word)
+    parts.into_iter().flatten().all(is_safe_argument)
 }
 
-fn is_plain_word(word: &str) -> bool {
+fn is_safe_argument(word: &str) -> bool {
     !word.starts_with('-') && word.chars().all(|c| c.is_ascii_alphanumeric() || "-._:".contains(c))
 }

@@ -37,13 +37,14 @@ pub enum Rejection {
 }
 
 impl Request<'_> {
-    /// Returns the plan and its preview, unless the request is unsafe as a whole. Writes nothing.
+    /// Plans the undelete and returns the plan with its preview report, or a [`Rejection`] if the
+    /// whole request is unsafe. Nothing is written.
     ///
     /// Calls `warn` before the preflight if the target is unrelated to the cluster that was backed
     /// up, because that may explain an error or a rejection.
     ///
     /// # Errors
-    /// Those of any call to etcd.
+    /// Fails if a request to etcd fails.
     pub async fn plan(
         self,
         warn: impl FnOnce(&Notice),
@@ -66,6 +67,7 @@ impl Request<'_> {
         if let Some(key) = plan.terminating.first() {
             return Ok(Err(Rejection::Terminating(key.clone())));
         }
+
         let unreadable = plan.unreadable(encryption);
         if !unreadable.is_empty() {
             return Ok(Err(Rejection::Unreadable(unreadable)));

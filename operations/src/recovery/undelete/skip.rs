@@ -1,13 +1,14 @@
-//! Decides which objects a request for a namespace or a wide prefix leaves to their controllers.
+//! Identifies the objects that Kubernetes manages, which are skipped when a whole namespace or a
+//! broad prefix is restored.
 
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts};
 
-/// Records of current activity, which would be stale.
-const TRANSIENT: [&str; 4] = ["events", "ipaddresses", "leases", "volumeattachments"];
+/// Resources that record current activity, and would be stale if they were restored.
+const TRANSIENT_RESOURCES: [&str; 4] = ["events", "ipaddresses", "leases", "volumeattachments"];
 
-/// Kinds whose objects are recreated if they have a controller.
-const DERIVED: [&str; 6] = [
+/// Resources whose objects are recreated automatically if they have a controller.
+const DERIVED_RESOURCES: [&str; 6] = [
     "controllerrevisions",
     "csistoragecapacities",
     "endpointslices",
@@ -16,12 +17,12 @@ const DERIVED: [&str; 6] = [
     "resourceslices",
 ];
 
-/// Values of the label `endpointslice.kubernetes.io/managed-by`.
-const SLICE_CONTROLLERS: [&str; 2] =
+/// The values of the `endpointslice.kubernetes.io/managed-by` label for the built-in controllers.
+const ENDPOINT_SLICE_CONTROLLERS: [&str; 2] =
     ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
 
-/// Returns whether Kubernetes manages an object, judging by the object alone. `decode` is called
-/// only if the kind does not decide.
+/// Returns `true` if Kubernetes manages the object. Related objects are not considered. `decode` is
+/// called only if the key is not enough to decide.
 pub(super) fn is_managed(
     name: &ObjectKey<'_>,
     decode: impl FnOnce() -> Option<ObjectFacts>,
@@ -29,24 +30,26 @@ pub(super) fn is_managed(
     if name.group.is_some() {
         return false;
     }
+
     let is_api_server_endpoint = matches!(name.resource, "endpoints" | "endpointslices")
         && (name.namespace, name.name) == (Some("default"), "kubernetes");
-    if is_api_server_endpoint || TRANSIENT.contains(&name.resource) {
+    if is_api_server_endpoint || TRANSIENT_RESOURCES.contains(&name.resource) {
         return true;
     }
-    if !DERIVED.contains(&name.resource) {
+    if !DERIVED_RESOURCES.contains(&name.resource) {
         return false;
     }
 
     decode().is_some_and(|facts| match &facts.details {
         Details::EndpointSlice(manager) if !manager.is_empty() => {
-            SLICE_CONTROLLERS.contains(&manager.as_str())
+            ENDPOINT_SLICE_CONTROLLERS.contains(&manager.as_str())
         }
         _ => facts.owners.iter().any(|owner| owner.is_controller),
     })
 }
 
-/// Returns whether objects of this kind usually have a controller.
+/// Returns `true` if objects of this kind usually have a controller.
 pub(super) fn is_usually_managed(name: &ObjectKey<'_>) -> bool {
-    name.group.is_none() && (DERIVED.contains(&name.resource) || name.resource == "endpoints")
+    name.group.is_none()
+        && (DERIVED_RESOURCES.contains(&name.resource) || name.resource == "endpoints")
 }

@@ -1,4 +1,4 @@
-//! Reads the requested objects from a recovery point, with the objects that they need.
+//! Reads the requested objects and their dependencies from a recovery point.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +10,22 @@ use tokio::task::spawn_blocking;
 
 use super::candidate::Candidate;
 use super::identity::SourceIdentity;
-use super::keys::{claim_prefixes, containers_of, is_claim_with_prefix};
+use super::keys::{claim_prefixes, container_keys, is_claim_with_prefix};
 use super::{Object, Objects, Origin, skip};
 use crate::snapshots::get::{
     EncryptionConfig, Error, Found, KeySource, MOST_HELD, Medium, Search, Values,
 };
 use crate::support::key_prefix::kind_prefix;
 
-/// Reads the selected objects, their namespaces and CRDs, and the claims of StatefulSets. Of a
-/// terminating object it reads the version before the deletion began, if the source has it.
+/// Reads the selected objects, their namespaces and CRDs, and the PersistentVolumeClaims of
+/// StatefulSets.
 ///
-/// With `all_kinds`, a namespace or a prefix also includes what controllers manage. The caller
-/// sets [`Objects::from`] and the cluster ID. The returned [`Found`] has no values.
+/// For a terminating object, the version from before the deletion is read if the source has it. If
+/// `all_kinds` is set, a namespace or a prefix also selects the objects that controllers manage.
+/// The caller must set [`Objects::from`] and the cluster ID. The returned [`Found`] has no values.
 ///
 /// # Errors
-/// Those of [`crate::snapshots::get::read`].
+/// Returns the same errors as [`crate::snapshots::get::read`].
 pub async fn read_objects(
     source: KeySource,
     selector: Selector,
@@ -32,16 +33,16 @@ pub async fn read_objects(
     encryption: EncryptionConfig,
 ) -> Result<(Objects, Found), Error> {
     spawn_blocking(move || {
-        let reader = Reader { rows: source.rows()?, all_kinds, encryption };
+        let reader = ObjectReader { rows: source.rows()?, all_kinds, encryption };
         reader.read(selector)
     })
     .await?
 }
 
-/// Reads the selected objects, without those that are skipped in any case.
+/// Reads the selected objects, excluding those that are always skipped.
 ///
 /// # Errors
-/// Those of [`read_objects`].
+/// Returns the same errors as [`read_objects`].
 #[deprecated(note = "use `read_objects`, which also reports skipped and missing names")]
 pub async fn read(
     source: KeySource,
@@ -49,45 +50,47 @@ pub async fn read(
     all_kinds: bool,
     encryption: EncryptionConfig,
 ) -> Result<(Vec<Object>, Found), Error> {
-    let (Objects { mut all, .. }, found) =
+    let (Objects { mut all, .. }, matches) =
         read_objects(source, selector, all_kinds, encryption).await?;
     all.retain(|object| !object.is_omitted());
-    Ok((all, found))
+    Ok((all, matches))
 }
 
-struct Reader {
+/// A blocking reader of objects from the records of a recovery point.
+struct ObjectReader {
     rows: Rows<Medium>,
     all_kinds: bool,
     encryption: EncryptionConfig,
 }
 
-impl Reader {
+impl ObjectReader {
     fn read(&self, selector: Selector) -> Result<(Objects, Found), Error> {
-        let mut found = self.search(selector)?;
-        let names = found.selector.split();
-        let mut objects = Collection::default();
+        let mut matches = self.search(selector)?;
+        let names = matches.selector.split();
+        let mut objects = BoundedObjects::default();
 
-        for (key, version) in &mut found.keys {
+        for (key, version) in &mut matches.keys {
             let origin =
                 if version.is_omitted { Origin::Omitted } else { self.origin(&names, key) };
             objects.add(key, std::mem::take(&mut version.value), origin)?;
         }
-        if !found.selector.is_whole_namespace() {
-            self.add_claims(&found, &mut objects)?;
+        if !matches.selector.is_whole_namespace() {
+            self.add_claims(&matches, &mut objects)?;
         }
-        self.add_containers(&found, &mut objects)?;
+        self.add_containers(&matches, &mut objects)?;
 
-        let unmatched = names.iter().filter(|name| !found.keys.keys().any(|key| name.fits(key)));
+        let unmatched = names.iter().filter(|name| !matches.keys.keys().any(|key| name.fits(key)));
         let objects = Objects {
             from: String::new(),
             all: objects.all,
-            unread: found.unread.clone(),
+            unread: matches.unread.clone(),
             not_found: unmatched.map(Selector::to_string).collect(),
-            identity: SourceIdentity::read(&self.rows, &found, &self.encryption)?,
+            identity: SourceIdentity::read(&self.rows, &matches, &self.encryption)?,
         };
-        Ok((objects, found))
+        Ok((objects, matches))
     }
 
+    /// Finds the keys that match `selector`, omitting the values of objects that will be skipped.
     fn search(&self, selector: Selector) -> Result<Found, Error> {
         let Self { encryption, .. } = self;
         let names = selector.split();
@@ -97,7 +100,7 @@ impl Reader {
             let Some(name) = ObjectKey::parse(row.key) else { return false };
             let decode = || ObjectFacts::decode(&name, &encryption.open(row.key, row.value)?);
             !includes_all
-                && origin(&names, row.key) == Origin::Bulk
+                && selection_origin(&names, row.key) == Origin::Bulk
                 && skip::is_managed(&name, decode)
         };
         let search = Search {
@@ -109,15 +112,18 @@ impl Reader {
         search.run(&self.rows, selector)
     }
 
+    /// Like [`selection_origin`], but treats a bulk selection as a selection by kind if `all_kinds`
+    /// is set.
     fn origin(&self, names: &[Selector], key: &[u8]) -> Origin {
-        match origin(names, key) {
+        match selection_origin(names, key) {
             Origin::Bulk if self.all_kinds => Origin::Kind,
             origin => origin,
         }
     }
 
-    /// A StatefulSet that is restored without its claims would create empty ones.
-    fn add_claims(&self, found: &Found, objects: &mut Collection) -> Result<(), Error> {
+    /// Adds the PersistentVolumeClaims of the selected StatefulSets. A StatefulSet that is restored
+    /// without its claims would create new, empty ones.
+    fn add_claims(&self, matches: &Found, objects: &mut BoundedObjects) -> Result<(), Error> {
         let mut prefixes = Vec::new();
         for object in &objects.all {
             if ObjectKey::parse(&object.key).is_some_and(|name| name.resource == "statefulsets")
@@ -128,8 +134,9 @@ impl Reader {
                 prefixes.extend(claim_prefixes(root, &name, templates));
             }
         }
-        // A requested prefix may already cover them.
-        prefixes.retain(|prefix| !(found.selector.prefix && found.selector.fits(prefix)));
+
+        // Skip the claims that a requested prefix already covers.
+        prefixes.retain(|prefix| !(matches.selector.prefix && matches.selector.fits(prefix)));
         if prefixes.is_empty() {
             return Ok(());
         }
@@ -138,17 +145,18 @@ impl Reader {
         let claims = self.search(Selector { keys, prefix: true, ..Selector::default() })?;
         for (key, version) in claims.keys {
             let is_claim = prefixes.iter().any(|prefix| is_claim_with_prefix(&key, prefix));
-            if is_claim && !found.keys.contains_key(&key) {
+            if is_claim && !matches.keys.contains_key(&key) {
                 objects.add(&key, version.value, Origin::Dependency)?;
             }
         }
         Ok(())
     }
 
-    fn add_containers(&self, found: &Found, objects: &mut Collection) -> Result<(), Error> {
-        let needed: BTreeSet<_> = found.keys.keys().flat_map(|key| containers_of(key)).collect();
+    /// Adds the namespaces and CRDs that the selected objects need.
+    fn add_containers(&self, matches: &Found, objects: &mut BoundedObjects) -> Result<(), Error> {
+        let needed: BTreeSet<_> = matches.keys.keys().flat_map(|key| container_keys(key)).collect();
         for key in needed {
-            if let Some(version) = found.containers.get(&*key)
+            if let Some(version) = matches.containers.get(&*key)
                 && let Some(value) = self.rows.value(version.at)?
             {
                 objects.add(&key, value, Origin::Dependency)?;
@@ -159,36 +167,39 @@ impl Reader {
 }
 
 /// Returns the most specific way in which the requested names select a key.
-fn origin(names: &[Selector], key: &[u8]) -> Origin {
+fn selection_origin(names: &[Selector], key: &[u8]) -> Origin {
     let mut origin = Origin::Bulk;
     for name in names.iter().filter(|name| name.fits(key)) {
         let is_exact_key = !name.prefix && name.keys.iter().any(|exact| exact == key);
         if is_exact_key || name.is_single() {
             return Origin::Name;
         }
-        if !name.objects.is_empty() || name.keys.iter().any(|prefix| names_kind(prefix, key)) {
+        if !name.objects.is_empty()
+            || name.keys.iter().any(|prefix| prefix_selects_kind(prefix, key))
+        {
             origin = Origin::Kind;
         }
     }
     origin
 }
 
-/// Returns whether a prefix of a key includes the whole name of its resource.
-fn names_kind(prefix: &[u8], key: &[u8]) -> bool {
+/// Returns `true` if `prefix` includes the whole resource name in `key`, or if `key` is a plain
+/// key.
+fn prefix_selects_kind(prefix: &[u8], key: &[u8]) -> bool {
     ObjectKey::parse(key).is_none() || prefix.len() + 1 >= kind_prefix(key).len()
 }
 
-/// Objects within the memory limit.
+/// A list of objects whose estimated memory use is limited to [`MOST_HELD`].
 #[derive(Default)]
-struct Collection {
+struct BoundedObjects {
     all: Vec<Object>,
-    bytes: usize,
+    memory_bytes: usize,
 }
 
-impl Collection {
+impl BoundedObjects {
     fn add(&mut self, key: &[u8], value: Vec<u8>, origin: Origin) -> Result<(), Error> {
-        self.bytes += Object::weight(key.len() + value.len());
-        if self.bytes > MOST_HELD {
+        self.memory_bytes += Object::estimated_memory_bytes(key.len() + value.len());
+        if self.memory_bytes > MOST_HELD {
             return Err(Error::TooMuch { most: MOST_HELD });
         }
         self.all.push(Object { key: key.to_vec().into(), value: value.into(), origin });
@@ -203,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_specific_name_decides_the_origin() {
+    fn most_specific_name_determines_origin() {
         let prefix = |prefix: &str| Selector {
             keys: vec![prefix.into()],
             prefix: true,
@@ -227,7 +238,11 @@ mod tests {
             (Selector { prefix: false, ..prefix(key) }, Origin::Name),
         ];
         for (selector, expected) in cases {
-            assert_eq!(origin(&selector.split(), key.as_bytes()), expected, "{selector:?}");
+            assert_eq!(
+                selection_origin(&selector.split(), key.as_bytes()),
+                expected,
+                "{selector:?}"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Reverts the writes in a receipt: deletes created keys, and restores replaced values from etcd's
-//! own history.
+//! Reverts the writes in a receipt. Created keys are deleted, and replaced values are restored from
+//! etcd's revision history.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,46 +13,48 @@ use etcdr_schemas::report::undelete::{
 use etcdr_schemas::{Revision, Sha256Digest};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::CONCURRENCY;
+use super::MAX_CONCURRENT_REQUESTS;
 use super::live::get;
 use super::plan::object_verdict;
 
-/// The number of updates by controllers that an undo looks past to find an unconfirmed write.
+/// The maximum number of later updates that an undo searches through to find an unconfirmed write.
 const MAX_LATER_VERSIONS: i64 = 100;
 
 /// The settings of an undo.
 #[derive(Debug, Clone, Copy)]
 pub struct UndoOptions {
-    /// etcd's revision before the first write of the receipt.
+    /// etcd's revision before the first write in the receipt.
     pub before: Revision,
-    /// Whether to write; otherwise only the verdicts are returned.
+    /// Whether to revert the writes. If `false`, only the verdicts are returned.
     pub apply: bool,
 }
 
-/// Reverts the entries, and returns a verdict for each. A key that another client changed since is
-/// left alone. Running it again is safe.
+/// Reverts the receipt entries, and returns a verdict for each. A key that another client has
+/// changed since the undelete is not touched. It is safe to run an undo more than once.
 ///
 /// # Errors
-/// Those of any call to etcd.
+/// Fails if a request to etcd fails.
 pub async fn undo(
     client: &Client,
     entries: &[UndoEntry],
     options: UndoOptions,
 ) -> Result<Vec<ObjectVerdict>, Error> {
-    let reverts = entries.iter().map(|entry| revert(client, entry, options));
-    stream::iter(reverts).buffered(CONCURRENCY).try_collect().await
+    let reverts = entries.iter().map(|entry| revert_entry(client, entry, options));
+    stream::iter(reverts).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await
 }
 
-/// The state of a key, compared with an entry.
+/// The state of a live key, relative to the write that a receipt entry records.
 #[derive(Debug, PartialEq, Eq)]
 enum KeyState {
-    /// The write did not happen, or the created key is gone.
+    /// The write did not happen, or the key that it created has been deleted.
     Original,
+    /// The key has the written value, or is a Kubernetes object that was updated from that value.
     Written,
+    /// Another client has changed, deleted or recreated the key.
     ChangedSince,
 }
 
-async fn revert(
+async fn revert_entry(
     client: &Client,
     entry: &UndoEntry,
     options: UndoOptions,
@@ -75,7 +77,7 @@ async fn revert(
 
     let mut previous = None;
     if entry.previous.is_some() {
-        previous = read_previous(client, key.clone(), entry, options.before).await?;
+        previous = read_replaced_value(client, key.clone(), entry, options.before).await?;
         match (&previous, &live) {
             (None, _) => return blocked("etcd's history no longer contains the replaced value"),
             (Some(old), Some(new)) if old.value == new.value => {
@@ -113,6 +115,7 @@ async fn revert(
     Ok(reverted)
 }
 
+/// Compares a live key with a receipt entry. `before` is etcd's revision before the undelete.
 fn key_state(entry: &UndoEntry, live: Option<&pb::KeyValue>, before: Revision) -> KeyState {
     let Some(live) = live else {
         return if entry.previous.is_some() { KeyState::ChangedSince } else { KeyState::Original };
@@ -131,24 +134,27 @@ fn key_state(entry: &UndoEntry, live: Option<&pb::KeyValue>, before: Revision) -
         },
     };
 
-    // Controllers update an object as soon as it is written, so later updates do not protect it.
-    let is_object = ObjectKey::parse(&live.key).is_some();
-    if is_same_generation && (is_object || live.version == next_version) {
+    // Controllers update a Kubernetes object as soon as it is written, so later updates do not
+    // prevent an undo.
+    let is_kubernetes_object = ObjectKey::parse(&live.key).is_some();
+    if is_same_generation && (is_kubernetes_object || live.version == next_version) {
         KeyState::Written
     } else {
         KeyState::ChangedSince
     }
 }
 
-/// Returns the checksum that identifies a write whose revision is unknown.
+/// Returns a short checksum of a value, which identifies a write whose revision is unknown.
 pub(super) fn value_checksum(value: &[u8]) -> u16 {
-    u16::from_be_bytes(
-        Sha256Digest::of(value).as_bytes().first_chunk().copied().unwrap_or_default(),
-    )
+    let digest = Sha256Digest::of(value);
+    u16::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
-/// Returns whether the version that the entry would have created has the entry's value. After a
-/// timeout or a kill, the write may never have happened, and another client's may be in its place.
+/// Returns `true` if the undelete, rather than another client, wrote the key.
+///
+/// After a timeout or a kill, the write may never have happened, and another client may have
+/// written the key instead. In that case the entry has a checksum, which is compared with the
+/// version that the write would have created.
 async fn is_own_write(
     client: &Client,
     entry: &UndoEntry,
@@ -160,32 +166,36 @@ async fn is_own_write(
     let mut stored = live.clone();
     for _ in 0..live.version.saturating_sub(written_version).min(MAX_LATER_VERSIONS) {
         let revision = stored.mod_revision.saturating_sub(1);
-        let Some(earlier) = read_at(client, live.key.clone(), revision).await? else { break };
+        let Some(earlier) = get_at_revision(client, live.key.clone(), revision).await? else {
+            break;
+        };
         stored = earlier;
     }
     Ok(stored.version == written_version && value_checksum(&stored.value) == checksum)
 }
 
-/// Returns `None` if etcd has compacted the replaced value.
-async fn read_previous(
+/// Reads the value that the write replaced. Returns `None` if etcd has compacted that value.
+async fn read_replaced_value(
     client: &Client,
     key: Bytes,
     entry: &UndoEntry,
     before: Revision,
 ) -> Result<Option<pb::KeyValue>, Error> {
     let Some(previous) = entry.previous else { return Ok(None) };
-    // The latest revision that has the value survives compaction the longest.
+
+    // Read at the latest revision that has the value, because it is the last to be compacted.
     let revision = match entry.revision {
         Some(written) => written.0.saturating_sub(1),
         None => previous.mod_revision.max(before).0,
     };
 
-    let stored = read_at(client, key, revision).await?;
+    let stored = get_at_revision(client, key, revision).await?;
     Ok(stored.filter(|stored| stored.mod_revision == previous.mod_revision.0))
 }
 
-/// Returns `None` if the key did not exist at this revision, or if etcd has compacted it.
-async fn read_at(
+/// Reads a key at `revision`. Returns `None` if the key did not exist at that revision, or if etcd
+/// has compacted the revision.
+async fn get_at_revision(
     client: &Client,
     key: Bytes,
     revision: i64,

@@ -9,66 +9,77 @@ use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
 use futures_util::{StreamExt as _, stream};
 
-use super::CONCURRENCY;
+use super::MAX_CONCURRENT_REQUESTS;
 use super::plan::{Lost, Plan};
 use crate::support::stop::StopFlag;
 
 /// The result of applying a plan.
 #[derive(Debug, Default)]
 pub struct Outcome<'p> {
-    /// The objects that were written.
+    /// The writes that were committed.
     pub back: Vec<&'p Lost>,
-    /// The number of objects that were not written because another client wrote a key first.
+    /// The number of objects that were not written because of a conflicting write by another
+    /// client.
     pub overtaken: usize,
-    /// The first key that etcd rejected, and the error.
+    /// The key and the error of the first transaction that failed.
     pub refused: Option<(String, Error)>,
-    /// The state of each attempted write, by its position in the verdicts. A write that etcd
-    /// rejected has none, so that an undo leaves its key alone.
+    /// The state of each attempted write, keyed by its index in [`Plan::verdicts`]. A write that
+    /// etcd rejected has no entry, so that an undo does not touch its key.
     pub(super) states: HashMap<usize, WriteState>,
 }
 
+/// The result of one attempted write.
 #[derive(Debug)]
 pub(super) struct WriteState {
     pub(super) result: WriteResult,
+    /// The revision at which the write was committed, or `None` if it is not known to be committed.
     pub(super) revision: Option<Revision>,
     pub(super) reason: Option<Reason>,
 }
 
 impl Plan {
-    /// Writes the objects until etcd rejects one or `stop` is raised. Completed writes stay, and a
-    /// second run writes the rest.
+    /// Writes the objects, stage by stage, until a transaction fails or `stop` is raised. Completed
+    /// writes are not rolled back, and a second run writes the remaining objects.
     pub async fn carry_out(&self, client: &Client, stop: &StopFlag) -> Outcome<'_> {
         let mut outcome = Outcome::default();
-        let mut conflicts = HashSet::new();
-        let errors = &AtomicUsize::new(0);
+        let mut conflicted = HashSet::new();
+        let error_count = &AtomicUsize::new(0);
 
         for stage in self.lost.chunk_by(|write, next| write.stage == next.stage) {
             let transactions = stage.chunk_by(|write, next| write.transaction == next.transaction);
-            let (ready, orphaned): (Vec<_>, Vec<_>) = transactions.partition(|writes| {
-                !writes.iter().flat_map(|write| &write.requires).any(|it| conflicts.contains(it))
+            let (ready, blocked): (Vec<_>, Vec<_>) = transactions.partition(|writes| {
+                !writes
+                    .iter()
+                    .flat_map(|write| &write.requires)
+                    .any(|required| conflicted.contains(required))
             });
-            for write in orphaned.into_iter().flatten() {
-                conflicts.insert(write.transaction);
+
+            for write in blocked.into_iter().flatten() {
+                conflicted.insert(write.transaction);
                 let text =
                     "another client wrote an object that this object needs; run the command again";
                 outcome.add_conflict(write, Reason::warning(ReasonCode::Dependency, text));
             }
 
-            // One value that is too large must not stop the rest of its stage.
-            let can_continue = || errors.load(Relaxed) < CONCURRENCY && !stop.is_raised();
+            // A single oversized value must not stop the rest of its stage.
+            let can_continue =
+                || error_count.load(Relaxed) < MAX_CONCURRENT_REQUESTS && !stop.is_raised();
             let commits =
                 ready.into_iter().take_while(|_| can_continue()).map(|writes| async move {
-                    let committed =
-                        client.writer().commit_unchanged(writes.iter().map(change)).await;
-                    errors.fetch_add(usize::from(committed.is_err()), Relaxed);
+                    let committed = client
+                        .writer()
+                        .commit_unchanged(writes.iter().map(to_guarded_change))
+                        .await;
+                    error_count.fetch_add(usize::from(committed.is_err()), Relaxed);
                     (writes, committed)
                 });
-            let mut commits = stream::iter(commits).buffered(CONCURRENCY);
+
+            let mut commits = stream::iter(commits).buffered(MAX_CONCURRENT_REQUESTS);
             while let Some((writes, committed)) = commits.next().await {
                 if matches!(committed, Ok(None)) {
-                    conflicts.extend(writes.iter().map(|write| write.transaction));
+                    conflicted.extend(writes.iter().map(|write| write.transaction));
                 }
-                outcome.record(writes, committed);
+                outcome.record_commit(writes, committed);
             }
 
             if outcome.refused.is_some() {
@@ -79,7 +90,7 @@ impl Plan {
     }
 }
 
-fn change(write: &Lost) -> GuardedChange {
+fn to_guarded_change(write: &Lost) -> GuardedChange {
     GuardedChange {
         key: write.object.key.clone(),
         value: Some(write.object.value.clone()),
@@ -89,7 +100,8 @@ fn change(write: &Lost) -> GuardedChange {
 }
 
 impl<'p> Outcome<'p> {
-    fn record(&mut self, writes: &'p [Lost], committed: Result<Option<Revision>, Error>) {
+    /// Records the result of one transaction. `Ok(None)` means that another client wrote first.
+    fn record_commit(&mut self, writes: &'p [Lost], committed: Result<Option<Revision>, Error>) {
         match committed {
             Ok(revision @ Some(_)) => {
                 for write in writes {
@@ -107,8 +119,10 @@ impl<'p> Outcome<'p> {
             }
             Err(error) => {
                 let key = writes.first().map(|write| key_text(&write.object.key));
+                // Unless etcd rejected the transaction, the writes may have been applied.
                 let uncertain = if error.is_rejection() { &[] } else { writes };
                 self.refused.get_or_insert((key.unwrap_or_default(), error));
+
                 for write in uncertain {
                     let result = WriteResult::NotWritten;
                     let state = WriteState { result, revision: None, reason: None };

@@ -1,31 +1,36 @@
-//! The rules for custom resources and their CRDs. One stored object that does not match its CRD
-//! fails every list of its kind, and cannot be deleted through the API server.
+//! Preflight rules for custom resources and their CRDs.
+//!
+//! A single stored object that does not match its CRD makes every list request for its kind fail,
+//! and cannot be deleted through the API server.
 
 use etcdr_restore_engine::kubernetes::facts::{Definition, Details};
 use etcdr_schemas::report::undelete::ReasonCode;
 
-use super::{Findings, Preflight, Subject};
-use crate::recovery::undelete::keys::describe;
+use super::{Preflight, RuleFindings, Subject};
+use crate::recovery::undelete::keys::describe_key;
 
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+/// Checks a CRD against the live CRD that it replaces, or a custom resource against its CRD.
+pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     if let Details::Definition(restored) = subject.content.details() {
-        if let Some(Details::Definition(live)) = subject.replaced.map(|it| it.content.details()) {
+        if let Some(Details::Definition(live)) = subject.replaced.map(|live| live.content.details())
+        {
             check_replacement(restored, live, findings);
         }
         return;
     }
 
-    // Aggregated kinds have a group in their keys too, but no CRD.
-    let Some(key) = subject.root.definition(&subject.name) else { return };
+    // The kinds of aggregated API servers also have a group in their keys, but have no CRD.
+    let Some(key) = subject.root.crd_key(&subject.name) else { return };
     let Some(content) = preflight.future_content(&key) else { return };
     if let Details::Definition(definition) = content.details() {
         check_resource(subject, definition, findings);
     } else if content.is_opaque {
-        findings.warn(ReasonCode::Unchecked, format!("{} cannot be decoded", describe(&key)));
+        findings.warn(ReasonCode::Unchecked, format!("{} cannot be decoded", describe_key(&key)));
     }
 }
 
-fn check_resource(subject: Subject<'_>, definition: &Definition, findings: &mut Findings) {
+/// Blocks a custom resource whose version, kind or scope does not match its CRD.
+fn check_resource(subject: Subject<'_>, definition: &Definition, findings: &mut RuleFindings) {
     let Some(facts) = &subject.content.facts else { return };
     let mut block = |problem: String| {
         let text = format!("{problem}, so every request to list this kind would fail");
@@ -33,7 +38,7 @@ fn check_resource(subject: Subject<'_>, definition: &Definition, findings: &mut 
     };
 
     if let Some((_, version)) = facts.api_version.split_once('/')
-        && !definition.versions.iter().any(|known| known == version)
+        && !definition.versions.iter().any(|defined| defined == version)
     {
         let versions = definition.versions.join(", ");
         block(format!("it is stored as {version}, but the CRD defines only {versions}"));
@@ -49,7 +54,8 @@ fn check_resource(subject: Subject<'_>, definition: &Definition, findings: &mut 
     }
 }
 
-fn check_replacement(restored: &Definition, live: &Definition, findings: &mut Findings) {
+/// Blocks a restored CRD that is incompatible with the objects stored under the live CRD.
+fn check_replacement(restored: &Definition, live: &Definition, findings: &mut RuleFindings) {
     let mut stored = live.stored_versions.iter();
     if let Some(version) = stored.find(|version| !restored.versions.contains(version)) {
         let text = format!("it lacks version {version}, in which live objects may be stored");

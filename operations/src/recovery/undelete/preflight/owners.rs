@@ -1,91 +1,102 @@
-//! The rules for objects that a controller deletes when another object is missing: the garbage
-//! collector once all owners are gone, and the token controller once the ServiceAccount is.
+//! Preflight rules for objects that a controller deletes when another object is missing.
+//!
+//! The garbage collector deletes an object once all of its owners are gone. The token controller
+//! deletes a token Secret once its ServiceAccount is gone.
 
 use etcdr_restore_engine::kubernetes::facts::{Details, Owner, Reference};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::undelete::{ReasonCode, Verdict};
 
-use super::{Findings, Preflight, Subject};
-use crate::recovery::undelete::candidate::Content;
-use crate::recovery::undelete::keys::{ACCOUNTS, describe, kind_of};
+use super::{Preflight, RuleFindings, Subject};
+use crate::recovery::undelete::candidate::ObjectContent;
+use crate::recovery::undelete::keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
 
+/// The state of an object's owner after all remaining writes.
 enum OwnerState {
+    /// The owner will be restored from the candidate with this index.
     Written(usize),
+    /// The owner exists in the live cluster.
     Live,
-    /// The reason why the owner cannot be checked.
+    /// The owner cannot be checked, for the given reason.
     Unknown(&'static str),
-    /// The reason why it does not count.
+    /// The owner is missing, terminating or has a different UID, as the text describes.
     Gone(&'static str),
 }
 
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+/// Checks that the subject's owners and, for a token Secret, its ServiceAccount will exist.
+pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     check_owners(preflight, subject, findings);
     if let Details::Token(account) = subject.content.details() {
         check_account(preflight, subject, account, findings);
     }
 }
 
-/// Returns whether a candidate belongs only to skipped objects, as a pod's ephemeral claim does.
-pub(super) fn are_all_skipped(preflight: &Preflight<'_>, index: usize) -> bool {
+/// Returns `true` if a candidate has owners and all of them are skipped, as with the ephemeral
+/// PersistentVolumeClaim of a skipped pod.
+pub(super) fn are_all_owners_skipped(preflight: &Preflight<'_>, index: usize) -> bool {
     let Some(subject) = preflight.subject(index) else { return false };
     let is_skipped = |owner: &Owner| {
         let keys = subject.root.owner_keys(subject.name.namespace, owner, &preflight.live.kinds);
         keys.iter().any(|key| preflight.has_verdict(key, Verdict::Skipped))
-            && matches!(state(preflight, subject, owner), OwnerState::Gone(_))
+            && matches!(owner_state(preflight, subject, owner), OwnerState::Gone(_))
     };
     let owners = subject.content.owners();
     !owners.is_empty() && owners.iter().all(is_skipped)
 }
 
-fn check_owners(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+fn check_owners(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     let owners = subject.content.owners();
-    let mut gone = Vec::new();
+    let mut missing = Vec::new();
     for owner in owners {
-        let name = || format!("its owner {} {}", shortened(&owner.kind), shortened(&owner.name));
-        match state(preflight, subject, owner) {
+        let owner_label =
+            || format!("its owner {} {}", shortened(&owner.kind), shortened(&owner.name));
+        match owner_state(preflight, subject, owner) {
             OwnerState::Written(index) => {
                 findings.requires.push(index);
                 findings.owners.push(index);
             }
             OwnerState::Live => {}
-            OwnerState::Unknown(why) => {
-                findings.warn(ReasonCode::Unchecked, format!("{} was not checked: {why}", name()));
+            OwnerState::Unknown(reason) => {
+                findings.warn(
+                    ReasonCode::Unchecked,
+                    format!("{} was not checked: {reason}", owner_label()),
+                );
             }
-            OwnerState::Gone(why) => gone.push(format!("{} {why}", name())),
+            OwnerState::Gone(reason) => missing.push(format!("{} {reason}", owner_label())),
         }
     }
 
-    if gone.is_empty() {
+    if missing.is_empty() {
         return;
     }
-    let list = gone.join(", ");
-    if gone.len() == owners.len() {
-        let text = format!("{list}, so the garbage collector would delete it");
+    let missing_text = missing.join(", ");
+    if missing.len() == owners.len() {
+        let text = format!("{missing_text}, so the garbage collector would delete it");
         findings.block(ReasonCode::OwnerMissing, text);
     } else {
         findings.note(
             ReasonCode::OwnerMissing,
-            format!("{list}; the object is kept because it has another owner"),
+            format!("{missing_text}; the object is kept because it has another owner"),
         );
     }
 }
 
-fn state(preflight: &Preflight<'_>, subject: Subject<'_>, owner: &Owner) -> OwnerState {
-    let candidate = preflight.by_uid.get(owner.uid.as_str()).copied();
+fn owner_state(preflight: &Preflight<'_>, subject: Subject<'_>, owner: &Owner) -> OwnerState {
+    let candidate = preflight.index_by_uid.get(owner.uid.as_str()).copied();
     if let Some(index) = candidate.filter(|index| preflight.is_written(*index)) {
         return OwnerState::Written(index);
     }
 
     let kinds = &preflight.live.kinds;
     let keys = subject.root.owner_keys(subject.name.namespace, owner, kinds);
-    let found = keys.iter().find_map(|key| Some((key, preflight.future_content(key)?)));
-    let api_service = preflight.live_content(&subject.root.api_service(owner));
-    let backends = api_service.map(Content::details);
-    let is_aggregated = kind_of(owner, kinds).is_none()
-        && matches!(backends, Some(Details::Backends(it)) if !it.is_empty());
+    let future_owner = keys.iter().find_map(|key| Some((key, preflight.future_content(key)?)));
+    let api_service = preflight.live_content(&subject.root.api_service_key(owner));
+    let backends = api_service.map(ObjectContent::details);
+    let is_aggregated = find_owner_kind(owner, kinds).is_none()
+        && matches!(backends, Some(Details::Backends(services)) if !services.is_empty());
 
-    match found {
-        Some((key, content)) if content.is_opaque => match preflight.write_to(key) {
+    match future_owner {
+        Some((key, content)) if content.is_opaque => match preflight.find_write(key) {
             Some(index) => OwnerState::Written(index),
             None => OwnerState::Unknown("it cannot be decoded"),
         },
@@ -100,19 +111,20 @@ fn state(preflight: &Preflight<'_>, subject: Subject<'_>, owner: &Owner) -> Owne
     }
 }
 
+/// Blocks a token Secret if the token controller would delete it for lack of its ServiceAccount.
 fn check_account(
     preflight: &Preflight<'_>,
     subject: Subject<'_>,
     account: &Reference,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
-    let key = subject.root.referenced(ACCOUNTS, account);
-    findings.requires.extend(preflight.write_to(&key));
+    let key = subject.root.reference_key(SERVICE_ACCOUNTS, account);
+    findings.requires.extend(preflight.find_write(&key));
 
     let problem = match preflight.future_content(&key) {
         None => "does not exist",
         Some(content) if content.is_opaque => {
-            let text = format!("its service account {} cannot be decoded", describe(&key));
+            let text = format!("its service account {} cannot be decoded", describe_key(&key));
             return findings.warn(ReasonCode::Unchecked, text);
         }
         // The token controller compares UIDs only if the Secret records one.
@@ -122,7 +134,10 @@ fn check_account(
         Some(content) if content.is_terminating() => "is terminating",
         Some(_) => return,
     };
-    let text =
-        format!("its service account {} {problem}, so Kubernetes would delete it", describe(&key));
+
+    let text = format!(
+        "its service account {} {problem}, so Kubernetes would delete it",
+        describe_key(&key)
+    );
     findings.block(ReasonCode::AccountMissing, text);
 }

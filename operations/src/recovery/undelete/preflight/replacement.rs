@@ -1,19 +1,20 @@
-//! The rules for a key that exists in the live cluster.
+//! Preflight rules for keys that already exist in the live cluster.
 
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 
-use super::{Findings, Options, Preflight, Subject};
+use super::{Options, Preflight, RuleFindings, Subject};
 use crate::recovery::undelete::Origin;
 use crate::recovery::undelete::candidate::Candidate;
 use crate::recovery::undelete::keys::{
-    ACCOUNTS, CLAIMS, VOLUMES, describe, is_created_with_namespace,
+    SERVICE_ACCOUNTS, VOLUME_CLAIMS, VOLUMES, describe_key, is_created_with_namespace,
 };
 use crate::recovery::undelete::live::LiveObject;
 
-const TERMINATING: &str = "the live object is terminating; retry when it is gone";
+const TERMINATING_MESSAGE: &str = "the live object is terminating; retry when it is gone";
 
-/// Returns the verdict if the live object is kept, or `None` if it is to be replaced.
-pub(super) fn keep(
+/// Returns the verdict for a candidate whose live object is kept, or `None` if the live object is
+/// to be replaced.
+pub(super) fn verdict_if_kept(
     candidate: &Candidate<'_>,
     live: &LiveObject,
     options: Options,
@@ -23,7 +24,7 @@ pub(super) fn keep(
         return Some((Verdict::Present, None));
     }
     if live.content.is_terminating() && !options.replace {
-        let reason = Reason::warning(ReasonCode::Terminating, TERMINATING);
+        let reason = Reason::warning(ReasonCode::Terminating, TERMINATING_MESSAGE);
         return Some((Verdict::Blocked, Some(reason)));
     }
     if live.content.checksum == candidate.content.checksum {
@@ -31,7 +32,7 @@ pub(super) fn keep(
     }
 
     let is_recreated = !live.content.has_same_uid(&candidate.content);
-    let (code, text) = if is_recreated && candidate.is("namespaces") {
+    let (code, text) = if is_recreated && candidate.is_resource("namespaces") {
         (
             ReasonCode::Recreated,
             "the namespace was recreated with a different UID; the live namespace is kept",
@@ -50,40 +51,44 @@ pub(super) fn keep(
     Some((Verdict::Present, Some(reason)))
 }
 
-/// To controllers, a new UID means that the live object was deleted.
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+/// Checks that it is safe to replace the live object. Controllers treat a changed UID as a deletion
+/// of the live object.
+pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     let Some(live) = subject.replaced else { return };
     if live.content.is_terminating() {
-        findings.block(ReasonCode::Terminating, TERMINATING);
+        findings.block(ReasonCode::Terminating, TERMINATING_MESSAGE);
     }
     if live.content.has_same_uid(subject.content) {
         return;
     }
 
-    let is_unknown = live.content.is_opaque || subject.content.is_opaque;
-    let premise = if is_unknown {
+    let is_uid_unknown = live.content.is_opaque || subject.content.is_opaque;
+    let cause = if is_uid_unknown {
         "the UIDs cannot be compared"
     } else {
         "the live object has a different UID"
     };
-    let is_untouched = is_created_with_namespace(&subject.name) && live.version.version == 1;
-    let harm = match (subject.name.group, subject.name.resource) {
-        (None, CLAIMS) => Some("release the volume of the live claim"),
+    let is_unmodified_default =
+        is_created_with_namespace(&subject.name) && live.version.version == 1;
+    let consequence = match (subject.name.group, subject.name.resource) {
+        (None, VOLUME_CLAIMS) => Some("release the volume of the live claim"),
         (None, VOLUMES) => Some("break the binding of the live volume"),
-        (None, ACCOUNTS) if !is_untouched => Some("invalidate the live service account's tokens"),
+        (None, SERVICE_ACCOUNTS) if !is_unmodified_default => {
+            Some("invalidate the live service account's tokens")
+        }
         _ => None,
     };
 
-    let opaque = preflight.live.opaque_dependents;
-    if let Some(harm) = harm {
-        findings.block(ReasonCode::Recreated, format!("{premise}; replacing it would {harm}"));
+    let opaque_count = preflight.live.opaque_dependents;
+    if let Some(consequence) = consequence {
+        findings.block(ReasonCode::Recreated, format!("{cause}; replacing it would {consequence}"));
     } else if let Some(dependent) = preflight.live.dependents.get(live.content.uid()) {
-        let text = format!("{premise}; replacing it would delete {}", describe(dependent));
+        let text = format!("{cause}; replacing it would delete {}", describe_key(dependent));
         findings.block(ReasonCode::Recreated, text);
     } else if live.content.is_opaque && !subject.content.is_opaque {
-        findings.warn(ReasonCode::Unchecked, format!("{premise}: the live object is not readable"));
-    } else if opaque > 0 && !is_untouched {
-        let text = format!("{premise}, and {opaque} possible dependents cannot be decoded");
+        findings.warn(ReasonCode::Unchecked, format!("{cause}: the live object is not readable"));
+    } else if opaque_count > 0 && !is_unmodified_default {
+        let text = format!("{cause}, and {opaque_count} possible dependents cannot be decoded");
         findings.warn(ReasonCode::Unchecked, text);
     }
 }

@@ -1,7 +1,8 @@
-//! The rules for Services and for the objects that refer to them.
+//! Preflight rules for Services and the objects that refer to them.
 //!
-//! The API server allocates ClusterIPs and node ports when it handles a request, so a write to etcd
-//! allocates nothing. Its repair loops record the allocation later, but never resolve a conflict.
+//! The API server allocates ClusterIPs and node ports when it handles a request, so a direct write
+//! to etcd allocates nothing. The API server's repair loops record the allocation later, but they
+//! never resolve a conflict.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,16 +11,19 @@ use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::kubernetes::facts::{Details, Service};
 use etcdr_schemas::report::undelete::ReasonCode;
 
-use super::{Findings, Preflight, Subject};
-use crate::recovery::undelete::candidate::Content;
-use crate::recovery::undelete::keys::{IP_ADDRESSES, RANGES, SERVICE_CIDRS, SERVICES, describe};
+use super::{Preflight, RuleFindings, Subject};
+use crate::recovery::undelete::candidate::ObjectContent;
+use crate::recovery::undelete::keys::{
+    IP_ADDRESSES, RANGES, SERVICE_CIDRS, SERVICES, describe_key,
+};
 use crate::recovery::undelete::live::LiveState;
 
-/// The keys of the live Services that use each address and port.
+/// The ClusterIPs and node ports in use, each with the keys of the live Services that use it.
 #[derive(Default)]
 pub(super) struct Allocations<'a> {
     ips: HashMap<IpAddr, Vec<&'a [u8]>>,
     ports: HashMap<u64, Vec<&'a [u8]>>,
+    /// The number of live Services that cannot be decoded.
     opaque_services: usize,
 }
 
@@ -35,7 +39,8 @@ impl<'a> Allocations<'a> {
                     allocations.ports.entry(*port).or_default().push(key);
                 }
             } else if object.content.is_opaque {
-                let is_service = ObjectKey::parse(key).is_some_and(|it| it.resource == "services");
+                let is_service =
+                    ObjectKey::parse(key).is_some_and(|name| name.resource == "services");
                 allocations.opaque_services += usize::from(is_service);
             }
         }
@@ -43,15 +48,16 @@ impl<'a> Allocations<'a> {
     }
 }
 
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+/// Checks a Service for conflicts, and checks that the Services that the subject needs will exist.
+pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     let Subject { root, name, .. } = subject;
     match subject.content.details() {
         Details::Service(service) => check_service(preflight, subject, service, findings),
         Details::Backends(services) => {
-            for key in services.iter().map(|service| root.referenced(SERVICES, service)) {
-                findings.requires.extend(preflight.write_to(&key));
+            for key in services.iter().map(|service| root.reference_key(SERVICES, service)) {
+                findings.requires.extend(preflight.find_write(&key));
                 if preflight.future_content(&key).is_none() {
-                    let service = describe(&key);
+                    let service = describe_key(&key);
                     let text = format!("{service} does not exist, so API requests would fail");
                     findings.block(ReasonCode::BackendMissing, text);
                 }
@@ -65,21 +71,22 @@ pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &
     }
 }
 
+/// Blocks a Service whose ClusterIPs or node ports are in use or outside the allowed ranges.
 fn check_service(
     preflight: &Preflight<'_>,
     subject: Subject<'_>,
     service: &Service,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
-    // What the live version of this Service already has is allocated to it.
-    let held = match subject.replaced.map(|live| live.content.details()) {
+    // The addresses and ports of the live version of this Service are already allocated to it.
+    let allocated = match subject.replaced.map(|live| live.content.details()) {
         Some(Details::Service(live)) => live,
         _ => &Service::default(),
     };
     let ips: Vec<_> =
-        service.cluster_ips.iter().filter(|ip| !held.cluster_ips.contains(ip)).collect();
+        service.cluster_ips.iter().filter(|ip| !allocated.cluster_ips.contains(ip)).collect();
     let ports: Vec<_> =
-        service.node_ports.iter().filter(|port| !held.node_ports.contains(port)).collect();
+        service.node_ports.iter().filter(|port| !allocated.node_ports.contains(port)).collect();
     if ips.is_empty() && ports.is_empty() {
         return;
     }
@@ -100,7 +107,7 @@ fn check_service(
     let range = node_port_range(preflight, subject);
     for port in ports {
         if let Some(holder) = preflight.allocations.ports.get(port).and_then(|keys| keys.first()) {
-            let text = format!("node port {port} is now used by {}", describe(holder));
+            let text = format!("node port {port} is now used by {}", describe_key(holder));
             findings.block(ReasonCode::AddressConflict, text);
         } else if let Some((first, last)) = range.filter(|(from, to)| port < from || port > to) {
             let text = format!("node port {port} is outside the range {first}-{last}");
@@ -108,9 +115,9 @@ fn check_service(
         }
     }
 
-    let opaque = preflight.allocations.opaque_services;
-    if opaque > 0 {
-        let text = format!("{opaque} live Services cannot be decoded to check for conflicts");
+    let opaque_count = preflight.allocations.opaque_services;
+    if opaque_count > 0 {
+        let text = format!("{opaque_count} live Services cannot be decoded to check for conflicts");
         findings.warn(ReasonCode::Unchecked, text);
     }
     if !ips.is_empty() && cidrs.is_empty() {
@@ -126,40 +133,47 @@ fn check_service(
     );
 }
 
+/// Describes the live object that uses `ip`. An IPAddress of the subject itself is ignored.
 fn ip_holder(preflight: &Preflight<'_>, subject: Subject<'_>, ip: IpAddr) -> Option<String> {
     if let Some(service) = preflight.allocations.ips.get(&ip).and_then(|keys| keys.first()) {
-        return Some(describe(service));
+        return Some(describe_key(service));
     }
 
     let key = subject.root.key(IP_ADDRESSES, None, &ip.to_string());
     match preflight.live_content(&key)?.details() {
-        Details::IpAddress(parent) if subject.root.referenced(SERVICES, parent) == subject.key => {
+        Details::IpAddress(parent)
+            if subject.root.reference_key(SERVICES, parent) == subject.key =>
+        {
             None
         }
-        Details::IpAddress(parent) => Some(format!("{} ({})", describe(&key), parent.name)),
-        _ => Some(describe(&key)),
+        Details::IpAddress(parent) => Some(format!("{} ({})", describe_key(&key), parent.name)),
+        _ => Some(describe_key(&key)),
     }
 }
 
-/// Reads the ServiceCIDR objects, or the allocation bitmaps of a cluster that has none.
+/// Returns the service CIDRs from the ServiceCIDR objects or, if the cluster has none, from the
+/// allocation bitmaps.
 fn service_cidrs<'a>(preflight: &Preflight<'a>, subject: Subject<'_>) -> Vec<&'a str> {
-    let objects = preflight.live.with_prefix(subject.root.directory(SERVICE_CIDRS));
+    let objects = preflight.live.with_prefix(subject.root.directory_prefix(SERVICE_CIDRS));
     let cidrs: Vec<_> = objects.flat_map(|(_, content)| ranges(content)).collect();
     if !cidrs.is_empty() {
         return cidrs;
     }
 
-    let keys = ["serviceips", "secondaryserviceips"].map(|it| subject.root.key(RANGES, None, it));
+    let keys =
+        ["serviceips", "secondaryserviceips"].map(|name| subject.root.key(RANGES, None, name));
     keys.iter().filter_map(|key| preflight.live_content(key)).flat_map(ranges).collect()
 }
 
+/// Returns the first and the last allowed node port, as recorded in the allocation bitmap.
 fn node_port_range(preflight: &Preflight<'_>, subject: Subject<'_>) -> Option<(u64, u64)> {
     let bitmap = preflight.live_content(&subject.root.key(RANGES, None, "servicenodeports"))?;
     let (first, last) = ranges(bitmap).next()?.split_once('-')?;
     Some((first.parse().ok()?, last.parse().ok()?))
 }
 
-fn ranges(content: &Content) -> impl Iterator<Item = &str> {
+/// Returns the non-empty ranges of a ServiceCIDR or an allocation bitmap.
+fn ranges(content: &ObjectContent) -> impl Iterator<Item = &str> {
     let ranges = match content.details() {
         Details::Ranges(ranges) => ranges.as_slice(),
         _ => &[],

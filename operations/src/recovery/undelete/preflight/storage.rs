@@ -1,24 +1,27 @@
-//! The rules for PersistentVolumes, their claims, and the StatefulSets that create claims.
+//! Preflight rules for PersistentVolumes, their claims, and the StatefulSets that create claims.
 //!
-//! The volume controller releases and reclaims a volume unless it finds a claim with the UID of
-//! `claimRef` that names this volume. It marks a bound claim `Lost` unless its volume refers to it.
+//! The volume controller releases and reclaims a volume unless a claim has the UID in the volume's
+//! `claimRef` and names that volume. The controller marks a bound claim as `Lost` unless the
+//! claim's volume refers back to the claim.
 
 use etcdr_restore_engine::kubernetes::facts::{Details, Reference, Volume};
 use etcdr_schemas::report::undelete::{ReasonCode, Verdict};
 
-use super::{Findings, Preflight, Subject};
-use crate::recovery::undelete::candidate::Content;
+use super::{Preflight, RuleFindings, Subject};
+use crate::recovery::undelete::candidate::ObjectContent;
 use crate::recovery::undelete::keys::{
-    CLAIMS, VOLUMES, claim_prefixes, describe, is_claim_with_prefix,
+    VOLUME_CLAIMS, VOLUMES, claim_prefixes, describe_key, is_claim_with_prefix,
 };
 
-pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+/// Checks the binding of a volume or a claim, and makes a StatefulSet depend on its claims.
+pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     match subject.content.details() {
         Details::Volume(volume) => check_volume(preflight, subject, volume, findings),
         Details::Claim { volume, .. } => check_claim(preflight, subject, volume, findings),
         Details::StatefulSet(templates) => {
             for prefix in claim_prefixes(subject.root, &subject.name, templates) {
-                let keys = preflight.by_key.range::<&[u8], _>(&&*prefix..).map(|(key, _)| *key);
+                let keys =
+                    preflight.index_by_key.range::<&[u8], _>(&&*prefix..).map(|(key, _)| *key);
                 keys.take_while(|key| key.starts_with(&prefix))
                     .filter(|key| is_claim_with_prefix(key, &prefix))
                     .for_each(|claim| preflight.require(claim, findings));
@@ -28,28 +31,29 @@ pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &
     }
 }
 
+/// Blocks a volume that Kubernetes would reclaim, or whose replacement would break a live binding.
 fn check_volume(
     preflight: &Preflight<'_>,
     subject: Subject<'_>,
     volume: &Volume,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
     if let Some(Details::Volume(live)) = subject.replaced.map(|live| live.content.details())
         && let Some(holder) = live.claim.as_ref().filter(|_| live.phase == "Bound")
         && volume.claim.as_ref().is_none_or(|claim| claim.uid != holder.uid)
     {
-        let holder = describe(&subject.root.referenced(CLAIMS, holder));
+        let holder = describe_key(&subject.root.reference_key(VOLUME_CLAIMS, holder));
         findings.block(ReasonCode::VolumeBinding, format!("the live volume is bound to {holder}"));
     }
 
     let mut problem = None;
     if let Some(claim) = &volume.claim {
-        let key = subject.root.referenced(CLAIMS, claim);
-        findings.binding = preflight.write_to(&key);
+        let key = subject.root.reference_key(VOLUME_CLAIMS, claim);
+        findings.binding = preflight.find_write(&key);
         problem = claim_problem(preflight.future_content(&key), claim, subject.name.name)
-            .map(|problem| format!("its claim {} {problem}", describe(&key)));
+            .map(|problem| format!("its claim {} {problem}", describe_key(&key)));
         if problem.is_some() && preflight.has_verdict(&key, Verdict::Blocked) {
-            return findings.block_for(&key);
+            return findings.block_for_dependency(&key);
         }
     }
 
@@ -74,9 +78,9 @@ fn check_volume(
     }
 }
 
-/// Returns why a claim does not hold a volume.
+/// Returns the reason why `claim` does not keep the volume bound, or `None` if it does.
 fn claim_problem(
-    claim: Option<&Content>,
+    claim: Option<&ObjectContent>,
     expected: &Reference,
     volume_name: &str,
 ) -> Option<&'static str> {
@@ -94,18 +98,20 @@ fn claim_problem(
     }
 }
 
+/// Blocks a claim whose replacement would change a live binding or whose volume is blocked. Warns
+/// if the claim's volume is unusable.
 fn check_claim(
     preflight: &Preflight<'_>,
     subject: Subject<'_>,
     volume_name: &str,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
     if let Some(live) = subject.replaced.filter(|live| live.content.has_same_uid(subject.content))
-        && let Details::Claim { volume: bound, .. } = live.content.details()
-        && !bound.is_empty()
-        && bound != volume_name
+        && let Details::Claim { volume: bound_volume, .. } = live.content.details()
+        && !bound_volume.is_empty()
+        && bound_volume != volume_name
     {
-        let volume = describe(&subject.root.key(VOLUMES, None, bound));
+        let volume = describe_key(&subject.root.key(VOLUMES, None, bound_volume));
         findings.block(ReasonCode::VolumeBinding, format!("the live claim is bound to {volume}"));
     }
     if volume_name.is_empty() {
@@ -113,19 +119,19 @@ fn check_claim(
     }
 
     let key = subject.root.key(VOLUMES, None, volume_name);
-    findings.binding = preflight.write_to(&key);
+    findings.binding = preflight.find_write(&key);
     let Some(problem) = volume_problem(preflight.future_content(&key), subject.content.uid())
     else {
         return;
     };
     if preflight.has_verdict(&key, Verdict::Blocked) {
-        return findings.block_for(&key);
+        return findings.block_for_dependency(&key);
     }
-    findings.warn(ReasonCode::ClaimLost, format!("its volume {} {problem}", describe(&key)));
+    findings.warn(ReasonCode::ClaimLost, format!("its volume {} {problem}", describe_key(&key)));
 }
 
-/// Returns why a volume may not serve the claim with this UID.
-fn volume_problem(content: Option<&Content>, claim_uid: &str) -> Option<&'static str> {
+/// Returns the reason why a volume may be unusable for the claim with `claim_uid`, if any.
+fn volume_problem(content: Option<&ObjectContent>, claim_uid: &str) -> Option<&'static str> {
     let Some(content) = content else { return Some("does not exist, so the claim has no data") };
     let Details::Volume(volume) = content.details() else { return Some("cannot be decoded") };
 

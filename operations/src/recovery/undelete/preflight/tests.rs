@@ -1,40 +1,41 @@
-//! One table for each family of rules. A case lists the objects of the backup with their expected
-//! verdicts, and the live objects.
+//! Table-driven tests, one for each family of preflight rules. Each case lists the objects in the
+//! backup with their expected verdicts, and the objects in the live cluster.
 
 use etcdr_restore_engine::kubernetes::ObjectKind;
 use etcdr_schemas::pb::etcd as pb;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::recovery::undelete::live::depends_on;
+use crate::recovery::undelete::live::dependency_uids;
 use crate::recovery::undelete::{Object, schedule};
 use crate::snapshots::get::EncryptionConfig;
 
-const PLAIN: Options = Options { replace: false, force: false };
+const NO_FLAGS: Options = Options { replace: false, force: false };
 const REPLACE: Options = Options { replace: true, force: false };
 const FORCE: Options = Options { replace: true, force: true };
 
-/// An object under `/registry/`.
+/// A builder for a Kubernetes object that is stored under `/registry/`.
 #[derive(Clone)]
-struct Stored {
+struct TestObject {
     path: String,
     json: Value,
     origin: Origin,
     version: i64,
 }
 
-fn object(path: &str, uid: &str) -> Stored {
+fn object(path: &str, uid: &str) -> TestObject {
     let json = json!({"metadata": {"uid": uid, "ownerReferences": []}});
-    Stored { path: path.to_owned(), json, origin: Origin::Bulk, version: 2 }
+    TestObject { path: path.to_owned(), json, origin: Origin::Bulk, version: 2 }
 }
 
-impl Stored {
+impl TestObject {
+    /// Sets the JSON field at the slash-separated `path`.
     fn with(mut self, path: &str, value: impl Into<Value>) -> Self {
         *path.split('/').fold(&mut self.json, |json, name| &mut json[name]) = value.into();
         self
     }
 
-    /// `owner` is `API-VERSION KIND NAME UID`.
+    /// Adds a controller owner reference. `owner` has the form `API-VERSION KIND NAME UID`.
     fn owned_by(mut self, owner: &str) -> Self {
         let [version, kind, name, uid] = owner.split(' ').collect::<Vec<_>>()[..] else { panic!() };
         let reference = json!({"apiVersion": version, "kind": kind, "name": name, "uid": uid,
@@ -55,7 +56,7 @@ impl Stored {
         Self { origin, ..self }
     }
 
-    fn untouched(self) -> Self {
+    fn unmodified(self) -> Self {
         Self { version: 1, ..self }
     }
 
@@ -66,8 +67,12 @@ impl Stored {
     }
 }
 
-/// Returns the decisions, and the stage of each object.
-fn run(options: Options, backup: &[Stored], cluster: &[Stored]) -> (Vec<Decision>, Vec<usize>) {
+/// Runs the preflight, and returns the decision and the stage of each object in `backup`.
+fn run_preflight(
+    options: Options,
+    backup: &[TestObject],
+    cluster: &[TestObject],
+) -> (Vec<Decision>, Vec<usize>) {
     let encryption = EncryptionConfig::default();
     let mut live = LiveState { kinds: ObjectKind::built_in().collect(), ..LiveState::default() };
     for stored in cluster {
@@ -75,53 +80,61 @@ fn run(options: Options, backup: &[Stored], cluster: &[Stored]) -> (Vec<Decision
         live.kinds.extend(ObjectKind::defined_by(&value));
         let row = pb::KeyValue { key, value, version: stored.version, ..Default::default() };
         let object = LiveObject::new(&row, &encryption);
-        live.dependents.extend(depends_on(&object.content).map(|it| (it.into(), row.key.clone())));
+        live.dependents
+            .extend(dependency_uids(&object.content).map(|uid| (uid.into(), row.key.clone())));
         live.objects.insert(row.key, object);
     }
 
-    let objects: Vec<_> = backup.iter().map(Stored::to_object).collect();
-    let candidates: Vec<_> = objects.iter().map(|it| Candidate::new(it, &encryption)).collect();
+    let objects: Vec<_> = backup.iter().map(TestObject::to_object).collect();
+    let candidates: Vec<_> =
+        objects.iter().map(|object| Candidate::new(object, &encryption)).collect();
     let decisions = decide(&candidates, &live, options);
-    let stages = schedule::stages(&candidates, &decisions);
+    let stages = schedule::assign_stages(&candidates, &decisions);
     let stages = decisions.iter().map(|decision| stages[decision.transaction]).collect();
     (decisions, stages)
 }
 
-/// An expectation is the verdict, then the code of each reason; `!` marks a warning.
+/// Asserts that each object in `backup` gets its expected decision.
+///
+/// An expectation is the verdict followed by the code of each reason, where `!` marks a warning.
+/// `-` stands for an unneeded dependency.
 #[track_caller]
-fn check(options: Options, backup: &[(Stored, &str)], cluster: &[Stored]) {
+fn check(options: Options, backup: &[(TestObject, &str)], cluster: &[TestObject]) {
     let (objects, expected): (Vec<_>, Vec<_>) = backup.iter().cloned().unzip();
     let summary = |decision: &Decision| {
-        let code = |it: &Reason| format!(" {:?}{}", it.code, if it.warning { "!" } else { "" });
+        let code = |reason: &Reason| {
+            format!(" {:?}{}", reason.code, if reason.warning { "!" } else { "" })
+        };
         let reasons: String = decision.reasons.iter().map(code).collect();
         if decision.is_unneeded { "-".into() } else { format!("{:?}{reasons}", decision.verdict) }
     };
-    let (decisions, _) = run(options, &objects, cluster);
+
+    let (decisions, _) = run_preflight(options, &objects, cluster);
     assert_eq!(decisions.iter().map(summary).collect::<Vec<_>>(), expected, "{decisions:#?}");
 }
 
-fn claim(uid: &str, volume: &str) -> Stored {
+fn claim(uid: &str, volume: &str) -> TestObject {
     object("persistentvolumeclaims/shop/data-db-0", uid).with("spec/volumeName", volume)
 }
 
-fn volume(policy: &str, phase: &str, claim_uid: &str) -> Stored {
+fn volume(policy: &str, phase: &str, claim_uid: &str) -> TestObject {
     object("persistentvolumes/disk", "v")
         .with("spec/claimRef", json!({"namespace": "shop", "name": "data-db-0", "uid": claim_uid}))
         .with("spec/persistentVolumeReclaimPolicy", policy)
         .with("status/phase", phase)
 }
 
-fn stateful_set() -> Stored {
+fn stateful_set() -> TestObject {
     object("statefulsets/shop/db", "s")
         .with("spec/volumeClaimTemplates", json!([{"metadata": {"name": "data"}}]))
 }
 
-fn service(name: &str, ip: &str, port: u64) -> Stored {
+fn service(name: &str, ip: &str, port: u64) -> TestObject {
     object(&format!("services/specs/shop/{name}"), name)
         .with("spec", json!({"clusterIP": ip, "ports": [{"nodePort": port}]}))
 }
 
-fn token(account: &str, uid: &str) -> Stored {
+fn token(account: &str, uid: &str) -> TestObject {
     let annotations = json!({"kubernetes.io/service-account.name": account,
         "kubernetes.io/service-account.uid": uid});
     object("secrets/shop/token", "t")
@@ -129,7 +142,7 @@ fn token(account: &str, uid: &str) -> Stored {
         .with("metadata/annotations", annotations)
 }
 
-fn definition(versions: &[&str]) -> Stored {
+fn definition(versions: &[&str]) -> TestObject {
     let names: Vec<_> = versions.iter().map(|name| json!({"name": name})).collect();
     object("apiextensions.k8s.io/customresourcedefinitions/mice.a.io", "crd")
         .with("spec", json!({"group": "a.io", "scope": "Namespaced", "versions": names}))
@@ -137,19 +150,19 @@ fn definition(versions: &[&str]) -> Stored {
         .with("status/storedVersions", json!(versions))
 }
 
-fn mouse(version: &str) -> Stored {
+fn custom_resource(version: &str) -> TestObject {
     object("a.io/mice/shop/m", "m")
         .with("apiVersion", format!("a.io/{version}"))
         .with("kind", "Mouse")
 }
 
 #[test]
-fn a_replacement_must_not_change_a_uid_that_others_rely_on() {
+fn replacement_is_blocked_if_other_objects_rely_on_the_live_uid() {
     let account = |name: &str, uid| object(&format!("serviceaccounts/shop/{name}"), uid);
     let web = |uid| object("deployments/shop/web", uid);
     let replica_set = object("replicasets/shop/web-1", "r").owned_by("apps/v1 Deployment web new");
-    let free = |uid| object("persistentvolumes/free", uid);
-    let blank = account("default", "new").untouched();
+    let unbound_volume = |uid| object("persistentvolumes/free", uid);
+    let new_default_account = account("default", "new").unmodified();
 
     let blocked = "Blocked Recreated!";
     let cases = [
@@ -157,11 +170,11 @@ fn a_replacement_must_not_change_a_uid_that_others_rely_on() {
         (claim("old", "").with("spec/x", 1), vec![claim("old", "")], "Replace"),
         (claim("old", ""), vec![claim("old", "").encrypted()], blocked),
         (claim("old", ""), vec![claim("old", "disk")], "Blocked VolumeBinding!"),
-        (free("old"), vec![free("new")], blocked),
-        (account("robot", "old"), vec![account("robot", "new").untouched()], blocked),
+        (unbound_volume("old"), vec![unbound_volume("new")], blocked),
+        (account("robot", "old"), vec![account("robot", "new").unmodified()], blocked),
         (account("default", "old"), vec![account("default", "new")], blocked),
-        (account("default", "old"), vec![blank.clone()], "Replace"),
-        (account("default", "old"), vec![blank, token("default", "new")], blocked),
+        (account("default", "old"), vec![new_default_account.clone()], "Replace"),
+        (account("default", "old"), vec![new_default_account, token("default", "new")], blocked),
         (web("old"), vec![web("new")], "Replace"),
         (web("old"), vec![web("new"), replica_set.clone()], blocked),
         (web("new").with("spec/x", 1), vec![web("new"), replica_set], "Replace"),
@@ -176,12 +189,16 @@ fn a_replacement_must_not_change_a_uid_that_others_rely_on() {
     let namespace = |uid| object("namespaces/shop", uid);
     let kept = [(namespace("old"), "Present Recreated"), (web("old"), "Create")];
     check(REPLACE, &kept, &[namespace("new")]);
-    check(PLAIN, &[(web("old"), "Present Recreated")], &[web("new")]);
-    check(PLAIN, &[(web("a").origin(Origin::Name), "Present Differs!")], &[web("a").with("x", 1)]);
+    check(NO_FLAGS, &[(web("old"), "Present Recreated")], &[web("new")]);
+    check(
+        NO_FLAGS,
+        &[(web("a").origin(Origin::Name), "Present Differs!")],
+        &[web("a").with("x", 1)],
+    );
 }
 
 #[test]
-fn a_volume_is_written_only_if_kubernetes_would_not_reclaim_it() {
+fn volume_is_written_only_if_kubernetes_would_not_reclaim_it() {
     let blocked = "Blocked VolumeReclaim!";
     for policy in ["Delete", "Recycle"] {
         let cases = [
@@ -195,18 +212,18 @@ fn a_volume_is_written_only_if_kubernetes_would_not_reclaim_it() {
             ("Bound", vec![claim("c", "disk").encrypted()], blocked),
         ];
         for (phase, cluster, expected) in cases {
-            check(PLAIN, &[(volume(policy, phase, "c"), expected)], &cluster);
+            check(NO_FLAGS, &[(volume(policy, phase, "c"), expected)], &cluster);
         }
     }
 
     let retained = volume("Retain", "Bound", "c");
-    check(PLAIN, &[(retained.clone(), "Create VolumeReclaim")], &[]);
-    check(PLAIN, &[(retained.clone().encrypted(), "Blocked Unchecked!")], &[]);
+    check(NO_FLAGS, &[(retained.clone(), "Create VolumeReclaim")], &[]);
+    check(NO_FLAGS, &[(retained.clone().encrypted(), "Blocked Unchecked!")], &[]);
     check(REPLACE, &[(retained, "Blocked VolumeBinding!")], &[volume("Retain", "Bound", "new")]);
 }
 
 #[test]
-fn a_claim_without_its_volume_gets_a_warning() {
+fn claim_without_usable_volume_gets_a_warning() {
     let cases = [
         (vec![volume("Retain", "Released", "c")], "Create"),
         (vec![], "Create ClaimLost!"),
@@ -215,42 +232,47 @@ fn a_claim_without_its_volume_gets_a_warning() {
         (vec![volume("Retain", "Bound", "c").terminating()], "Create ClaimLost!"),
     ];
     for (cluster, expected) in cases {
-        check(PLAIN, &[(claim("c", "disk"), expected)], &cluster);
+        check(NO_FLAGS, &[(claim("c", "disk"), expected)], &cluster);
     }
 }
 
 #[test]
-fn a_claim_its_owners_and_its_volume_share_a_transaction_or_a_block() {
+fn claim_is_written_or_blocked_together_with_its_owners_and_volume() {
     let owned = claim("c", "disk").owned_by("apps/v1 StatefulSet db s");
     let set = stateful_set().owned_by("a.io/v1 Mouse m m");
     let other = object("configmaps/shop/a", "a");
-    let backup = [volume("Delete", "Bound", "c"), owned.clone(), set.clone(), mouse("v1"), other];
-    let (decisions, _) = run(PLAIN, &backup, &[]);
+    let backup =
+        [volume("Delete", "Bound", "c"), owned.clone(), set.clone(), custom_resource("v1"), other];
+    let (decisions, _) = run_preflight(NO_FLAGS, &backup, &[]);
     assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
-    assert_eq!(decisions.iter().map(|it| it.transaction).collect::<Vec<_>>(), [0, 0, 0, 0, 4]);
+    assert_eq!(
+        decisions.iter().map(|decision| decision.transaction).collect::<Vec<_>>(),
+        [0, 0, 0, 0, 4]
+    );
 
     let without_operator = [
         (volume("Delete", "Bound", "c"), "Blocked Dependency!"),
         (owned, "Blocked OwnerMissing!"),
         (set, "Blocked OwnerMissing!"),
     ];
-    check(PLAIN, &without_operator, &[]);
+    check(NO_FLAGS, &without_operator, &[]);
     let released = [
         (volume("Delete", "Released", "c"), "Blocked VolumeReclaim!"),
         (claim("c", "disk"), "Blocked Dependency!"),
         (stateful_set(), "Blocked Dependency!"),
     ];
-    check(PLAIN, &released, &[]);
+    check(NO_FLAGS, &released, &[]);
 
-    // The claim was read for a StatefulSet that is present, but the volume needs it too.
+    // The claim is a dependency of a StatefulSet that is already present, but the restored volume
+    // also needs the claim.
     let dependency = claim("c", "disk").origin(Origin::Dependency);
     let for_volume = [
         (volume("Delete", "Bound", "c"), "Create VolumeReclaim"),
         (dependency.clone(), "Create"),
         (stateful_set(), "Present"),
     ];
-    check(PLAIN, &for_volume, &[stateful_set()]);
-    check(PLAIN, &[(dependency, "-"), (stateful_set(), "Present")], &[stateful_set()]);
+    check(NO_FLAGS, &for_volume, &[stateful_set()]);
+    check(NO_FLAGS, &[(dependency, "-"), (stateful_set(), "Present")], &[stateful_set()]);
 
     for (claims, expected) in [(127, "Create"), (128, "Blocked TransactionTooLarge!")] {
         let claim = |number| {
@@ -258,12 +280,12 @@ fn a_claim_its_owners_and_its_volume_share_a_transaction_or_a_block() {
                 .owned_by("apps/v1 StatefulSet db s")
         };
         let backup = (0..claims).map(claim).chain([stateful_set()]);
-        check(PLAIN, &backup.map(|object| (object, expected)).collect::<Vec<_>>(), &[]);
+        check(NO_FLAGS, &backup.map(|object| (object, expected)).collect::<Vec<_>>(), &[]);
     }
 }
 
 #[test]
-fn a_service_needs_free_addresses_and_ports() {
+fn service_requires_available_cluster_ips_and_node_ports() {
     let cidr =
         object("servicecidrs/a", "a").with("spec/cidrs", json!(["10.96.0.0/16", "fd00::/64"]));
     let ports = object("ranges/servicenodeports", "").with("range", "30000-32767");
@@ -297,12 +319,12 @@ fn a_service_needs_free_addresses_and_ports() {
     }
 
     let bitmap = object("ranges/serviceips", "").with("range", "10.0.0.0/24");
-    check(PLAIN, &[(web.clone(), blocked)], &[bitmap]);
-    check(PLAIN, &[(web, "Create Unchecked AddressUnallocated")], &[]);
+    check(NO_FLAGS, &[(web.clone(), blocked)], &[bitmap]);
+    check(NO_FLAGS, &[(web, "Create Unchecked AddressUnallocated")], &[]);
 }
 
 #[test]
-fn a_custom_resource_must_match_its_definition() {
+fn custom_resource_must_match_its_crd() {
     let blocked = "Blocked DefinitionMismatch!";
     let cases = [
         (definition(&["v1", "v2"]), "Create"),
@@ -313,15 +335,15 @@ fn a_custom_resource_must_match_its_definition() {
     ];
     for (live, expected) in cases {
         let needed = definition(&["v1"]).origin(Origin::Dependency);
-        check(REPLACE, &[(mouse("v1"), expected), (needed, "-")], &[live]);
+        check(REPLACE, &[(custom_resource("v1"), expected), (needed, "-")], &[live]);
     }
 
-    let both = [(mouse("v1"), blocked), (definition(&["v1"]), blocked)];
+    let both = [(custom_resource("v1"), blocked), (definition(&["v1"]), blocked)];
     check(REPLACE, &both, &[definition(&["v2"])]);
 }
 
 #[test]
-fn an_object_needs_an_owner_and_a_token_its_account() {
+fn missing_owner_or_service_account_blocks_the_write() {
     let child = object("configmaps/shop/a", "a");
     let web = |uid| object("deployments/shop/web", uid);
     let aggregated = object("apiregistration.k8s.io/apiservices/v1.b.io", "b")
@@ -335,26 +357,26 @@ fn an_object_needs_an_owner_and_a_token_its_account() {
         ("apps/v1 Deployment web w", vec![web("w").encrypted()], "Create Unchecked!"),
         ("v1 Node cp n", vec![object("minions/cp", "n")], "Create"),
         ("v1 Service web web", vec![service("web", "", 0)], "Create"),
-        ("a.io/v1 Mouse m m", vec![definition(&["v1"]), mouse("v1")], "Create"),
+        ("a.io/v1 Mouse m m", vec![definition(&["v1"]), custom_resource("v1")], "Create"),
         ("a.io/v1 Mouse m m", vec![definition(&["v1"])], blocked),
         ("b.io/v1 Thing t t", vec![aggregated], "Create Unchecked!"),
     ];
     for (owner, cluster, expected) in cases {
-        check(PLAIN, &[(child.clone().owned_by(owner), expected)], &cluster);
+        check(NO_FLAGS, &[(child.clone().owned_by(owner), expected)], &cluster);
     }
     let shared = child.owned_by("apps/v1 Deployment web w").owned_by("v1 Node gone g");
-    check(PLAIN, &[(shared, "Create OwnerMissing"), (web("w"), "Create")], &[]);
+    check(NO_FLAGS, &[(shared, "Create OwnerMissing"), (web("w"), "Create")], &[]);
 
     let robot = |uid| object("serviceaccounts/shop/robot", uid);
     let blocked = "Blocked AccountMissing!";
-    check(PLAIN, &[(token("robot", "r"), blocked)], &[]);
-    check(PLAIN, &[(token("robot", "r"), blocked)], &[robot("new")]);
-    check(PLAIN, &[(token("robot", ""), "Create")], &[robot("new")]);
-    check(PLAIN, &[(token("robot", "r"), "Create"), (robot("r"), "Create")], &[]);
+    check(NO_FLAGS, &[(token("robot", "r"), blocked)], &[]);
+    check(NO_FLAGS, &[(token("robot", "r"), blocked)], &[robot("new")]);
+    check(NO_FLAGS, &[(token("robot", ""), "Create")], &[robot("new")]);
+    check(NO_FLAGS, &[(token("robot", "r"), "Create"), (robot("r"), "Create")], &[]);
 }
 
 #[test]
-fn work_is_not_repeated_and_the_api_is_not_broken() {
+fn unfinished_jobs_and_webhooks_without_a_service_are_blocked() {
     let job = |kind: &str, status: &str| {
         object("jobs/shop/j", "j")
             .with("status/conditions", json!([{"type": kind, "status": status}]))
@@ -377,13 +399,13 @@ fn work_is_not_repeated_and_the_api_is_not_broken() {
         (object("secrets/shop/s", "s").encrypted(), "Create Unchecked!"),
     ];
     for case in cases {
-        check(PLAIN, &[case], &[]);
+        check(NO_FLAGS, &[case], &[]);
     }
-    check(PLAIN, &[(webhook("Fail"), "Create")], &[service("hook", "", 0)]);
+    check(NO_FLAGS, &[(webhook("Fail"), "Create")], &[service("hook", "", 0)]);
 }
 
 #[test]
-fn only_what_kubernetes_manages_is_skipped() {
+fn only_objects_managed_by_kubernetes_are_skipped() {
     let skipped = "Skipped ControllerManaged";
     let pod = object("pods/shop/p", "p").with("status/phase", "Succeeded");
     let managed = pod.clone().owned_by("apps/v1 ReplicaSet r r");
@@ -412,13 +434,13 @@ fn only_what_kubernetes_manages_is_skipped() {
     let endpoints = object("services/endpoints/shop/db", "e");
     let external = service("db", "None", 0);
     let selecting = external.clone().with("spec/selector/app", "db");
-    check(PLAIN, &[(endpoints.clone(), "Create"), (external, "Create")], &[]);
-    check(PLAIN, &[(endpoints, skipped), (selecting, "Create")], &[]);
-    check(PLAIN, &[(managed, skipped), (claim("c", "").owned_by("v1 Pod p p"), skipped)], &[]);
+    check(NO_FLAGS, &[(endpoints.clone(), "Create"), (external, "Create")], &[]);
+    check(NO_FLAGS, &[(endpoints, skipped), (selecting, "Create")], &[]);
+    check(NO_FLAGS, &[(managed, skipped), (claim("c", "").owned_by("v1 Pod p p"), skipped)], &[]);
 }
 
 #[test]
-fn a_block_spreads_and_force_lifts_it_only_for_named_objects() {
+fn blocks_propagate_and_force_overrides_them_only_for_named_objects() {
     let namespace = object("namespaces/shop", "n").origin(Origin::Dependency);
     let job = |origin| object("jobs/shop/j", "j").origin(origin);
     let child = object("configmaps/shop/a", "a").owned_by("batch/v1 Job j j");
@@ -438,12 +460,12 @@ fn a_block_spreads_and_force_lifts_it_only_for_named_objects() {
         (namespace.terminating(), "Blocked Terminating!"),
         (secret.clone(), "Blocked Dependency!"),
     ];
-    check(PLAIN, &too_late, &[]);
+    check(NO_FLAGS, &too_late, &[]);
     check(FORCE, &[(secret.terminating().origin(Origin::Name), "Blocked Terminating!")], &[]);
 }
 
 #[test]
-fn an_object_is_written_after_everything_that_it_needs() {
+fn objects_are_written_after_their_dependencies() {
     let backup = [
         object("namespaces/shop", "n"),
         object("serviceaccounts/shop/robot", "r"),
@@ -455,9 +477,9 @@ fn an_object_is_written_after_everything_that_it_needs() {
         object("secrets/shop/cycle", "x").owned_by("v1 Secret cycle x"),
         object("serviceaccounts/shop/default", "default"),
     ];
-    let (decisions, stages) = run(PLAIN, &backup, &[]);
+    let (decisions, stages) = run_preflight(NO_FLAGS, &backup, &[]);
     assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
-    // The namespace moves to the stage of its `default` account, and its contents follow.
+    // The namespace moves to the stage of its `default` ServiceAccount, which delays its contents.
     assert_eq!(stages, [1, 2, 3, 4, 4, 4, 5, 2, 1]);
     assert_eq!(decisions[8].transaction, decisions[0].transaction);
 }

@@ -1,11 +1,12 @@
-//! The rules for workloads that would repeat work which may have been done since.
+//! Preflight rules for workloads that could repeat work done since the recovery point.
 
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_schemas::report::undelete::ReasonCode;
 
-use super::{Findings, Preflight, Subject};
+use super::{Preflight, RuleFindings, Subject};
 
-pub(super) fn check(_: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+/// Blocks an unfinished Job, and adds a note to an active CronJob or an unfinished pod.
+pub(super) fn check(_: &Preflight<'_>, subject: Subject<'_>, findings: &mut RuleFindings) {
     match subject.content.details() {
         Details::Job { is_finished: false } => findings.block(
             ReasonCode::RunsAgain,
