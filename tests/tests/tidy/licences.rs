@@ -1,74 +1,82 @@
-//! What deny.toml says about licences, bans and sources, for machines without cargo-deny: the lists
-//! are read from there, and cargo itself says what is built.
+//! Enforces the license, ban and source rules in `deny.toml` without requiring cargo-deny. The
+//! lists come from that file, and the packages come from `cargo tree`.
 
 use std::collections::BTreeSet;
 
-use crate::{assert_none, cargo_tree, files, over, root};
+use crate::{apply_rule, assert_no_findings, cargo_tree, read_files, workspace_root};
 
-/// A package that is built, as `cargo tree` shows it.
+/// An external package in the output of `cargo tree`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Package {
     name: String,
-    /// An SPDX expression.
-    licence: String,
-    /// Empty for the usual registry.
+    /// The license, as an SPDX expression.
+    license: String,
+    /// The package's source, or an empty string for the default registry.
     source: String,
 }
 
-/// Every package that some target builds, with all features, for the binary or for tests.
-fn packages(targets: &[String]) -> BTreeSet<Package> {
-    let mut all = BTreeSet::new();
+/// Returns every external package that is built for any of `targets` with all features, including
+/// those for tests.
+fn external_packages(targets: &[String]) -> BTreeSet<Package> {
+    let mut packages = BTreeSet::new();
     for target in targets {
         let text = cargo_tree(&["--all-features", "--target", target, "--format", "{p}|{l}"]);
-        all.extend(text.lines().filter_map(package));
+        packages.extend(text.lines().filter_map(parse_package));
     }
-    all
+    packages
 }
 
-/// From a line like `age v0.12.1|MIT OR Apache-2.0`; packages of ours are none.
-fn package(line: &str) -> Option<Package> {
-    let (package, licence) = line.split_once('|')?;
+/// Parses a line such as `age v0.12.1|MIT OR Apache-2.0`. Returns `None` for a workspace package.
+fn parse_package(line: &str) -> Option<Package> {
+    let (package, license) = line.split_once('|')?;
     let (name, rest) = package.split_once(' ')?;
     let source = rest.split_once(" (").map_or("", |(_, source)| source.trim_end_matches(')'));
     let source = source.trim_start_matches("proc-macro").trim_start_matches(") (");
-    let of_ours = source.starts_with('/');
-    let licence = licence.trim_end_matches(" (*)").to_owned();
-    (!of_ours).then(|| Package { name: name.to_owned(), licence, source: source.to_owned() })
+    let is_workspace_package = source.starts_with('/');
+    let license = license.trim_end_matches(" (*)").to_owned();
+    (!is_workspace_package).then(|| Package {
+        name: name.to_owned(),
+        license,
+        source: source.to_owned(),
+    })
 }
 
-/// The first texts of the entries of a list in deny.toml, up to the bracket that ends a line.
-fn list(text: &str, key: &str) -> Vec<String> {
-    let open = format!("\n{key} = [");
-    let inside = text.split_once(&open).map_or("", |(_, rest)| rest);
-    let inside = inside.split("]\n").next().unwrap_or_default();
-    let lines = inside.lines().filter(|line| !line.trim_start().starts_with('#'));
+/// Returns the entries of the list `key` in `deny.toml`. The list ends at the first `]` at the end
+/// of a line.
+fn parse_deny_list(text: &str, key: &str) -> Vec<String> {
+    let list_start = format!("\n{key} = [");
+    let list_body = text.split_once(&list_start).map_or("", |(_, rest)| rest);
+    let list_body = list_body.split("]\n").next().unwrap_or_default();
+    let lines = list_body.lines().filter(|line| !line.trim_start().starts_with('#'));
     match key {
-        // One on a line, with its reason.
+        // Each line has one entry, in which the package name is followed by a reason.
         "deny" => lines.filter_map(|line| line.split('"').nth(1)).map(str::to_owned).collect(),
         _ => lines.flat_map(|line| line.split('"').skip(1).step_by(2)).map(str::to_owned).collect(),
     }
 }
 
-/// Whether an SPDX expression can be met with these licences. `/` is an old way to write `OR`.
-fn is_met(expression: &str, allowed: &[String]) -> bool {
+/// Returns `true` if the `allowed` licenses satisfy an SPDX expression. `/` is an obsolete form of
+/// `OR`.
+fn is_license_allowed(expression: &str, allowed: &[String]) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
-    are_met(&spaced.split_whitespace().collect::<Vec<_>>(), allowed)
+    is_expression_allowed(&spaced.split_whitespace().collect::<Vec<_>>(), allowed)
 }
 
-fn are_met(words: &[&str], allowed: &[String]) -> bool {
-    let met = |part: &Vec<&str>| are_met(part, allowed);
-    match (split(words, "OR"), split(words, "AND")) {
-        (either, _) if either.len() > 1 => either.iter().any(met),
-        (_, all) if all.len() > 1 => all.iter().all(met),
+/// Evaluates an SPDX expression that has been split into words.
+fn is_expression_allowed(words: &[&str], allowed: &[String]) -> bool {
+    let is_allowed = |part: &Vec<&str>| is_expression_allowed(part, allowed);
+    match (split_at_operator(words, "OR"), split_at_operator(words, "AND")) {
+        (alternatives, _) if alternatives.len() > 1 => alternatives.iter().any(is_allowed),
+        (_, conjuncts) if conjuncts.len() > 1 => conjuncts.iter().all(is_allowed),
         _ => match words {
-            ["(", inside @ .., ")"] => are_met(inside, allowed),
+            ["(", inside @ .., ")"] => is_expression_allowed(inside, allowed),
             _ => allowed.contains(&words.join(" ")),
         },
     }
 }
 
-/// Cuts at the operators that stand outside of all brackets.
-fn split<'a>(words: &[&'a str], operator: &str) -> Vec<Vec<&'a str>> {
+/// Splits `words` at each `operator` that is outside parentheses.
+fn split_at_operator<'a>(words: &[&'a str], operator: &str) -> Vec<Vec<&'a str>> {
     let mut parts = vec![Vec::new()];
     let mut depth = 0;
     for word in words {
@@ -85,33 +93,37 @@ fn split<'a>(words: &[&'a str], operator: &str) -> Vec<Vec<&'a str>> {
     parts
 }
 
+/// Reports packages that have a disallowed license, are banned, or are not from the default
+/// registry.
 fn package_findings(packages: &BTreeSet<Package>, deny: &str) -> Vec<String> {
-    let (allowed, banned) = (list(deny, "allow"), list(deny, "deny"));
-    let mut found = Vec::new();
-    for Package { name, licence, source } in packages {
-        if !is_met(licence, &allowed) {
-            found.push(format!("{name}: deny.toml does not allow the licence {licence:?}"));
+    let allowed = parse_deny_list(deny, "allow");
+    let banned = parse_deny_list(deny, "deny");
+
+    let mut findings = Vec::new();
+    for Package { name, license, source } in packages {
+        if !is_license_allowed(license, &allowed) {
+            findings.push(format!("{name}: deny.toml does not allow the licence {license:?}"));
         }
         if banned.contains(name) {
-            found.push(format!("{name}: deny.toml bans it"));
+            findings.push(format!("{name}: deny.toml bans it"));
         }
         if !source.is_empty() {
-            found.push(format!("{name} comes from {source}"));
+            findings.push(format!("{name} comes from {source}"));
         }
     }
-    found
+    findings
 }
 
 #[test]
-fn what_is_built_is_allowed() {
-    let deny = std::fs::read_to_string(root().join("deny.toml")).expect("deny.toml");
-    let packages = packages(&list(&deny, "targets"));
+fn all_built_packages_comply_with_deny_toml() {
+    let deny = std::fs::read_to_string(workspace_root().join("deny.toml")).expect("deny.toml");
+    let packages = external_packages(&parse_deny_list(&deny, "targets"));
     assert!(packages.len() > 100, "cargo shows {} packages", packages.len());
-    assert_none(package_findings(&packages, &deny));
+    assert_no_findings(package_findings(&packages, &deny));
 
     let check = |line: &str, expected: usize| {
-        let found = package_findings(&package(line).into_iter().collect(), &deny);
-        assert_eq!(found.len(), expected, "{line}: {found:?}");
+        let findings = package_findings(&parse_package(line).into_iter().collect(), &deny);
+        assert_eq!(findings.len(), expected, "{line}: {findings:?}");
     };
     check("ours v0.1.0 (/somewhere/ours)|", 0);
     check("good v0.1.0 (proc-macro)|MIT/Apache-2.0 (*)", 0);
@@ -125,15 +137,16 @@ fn what_is_built_is_allowed() {
     check("serde_yaml v0.9.0|MIT", 1);
 }
 
+/// Reports dependencies whose version requirement is `*`.
 fn wildcard_findings(path: &str, manifest: &str) -> Vec<String> {
-    let wild = manifest.lines().filter(|line| line.replace(' ', "").contains("=\"*\""));
-    wild.map(|line| format!("{path}: any version will do for {line}")).collect()
+    let wildcards = manifest.lines().filter(|line| line.replace(' ', "").contains("=\"*\""));
+    wildcards.map(|line| format!("{path}: any version will do for {line}")).collect()
 }
 
 #[test]
 fn every_dependency_has_a_version() {
-    let manifests = files(".", "Cargo.toml");
+    let manifests = read_files(".", "Cargo.toml");
     assert!(manifests.len() >= 8, "the manifests were not found");
-    assert_none(over(manifests, wildcard_findings));
+    assert_no_findings(apply_rule(manifests, wildcard_findings));
     assert_eq!(wildcard_findings("x", "a = \"1\"\nb = { version = \"*\" }").len(), 1);
 }

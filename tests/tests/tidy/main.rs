@@ -1,7 +1,8 @@
-//! The rules of DESIGN and STYLE that a machine can check: who may depend on whom, what stays in
-//! which crate, that no modules form a circle, how long files, functions and lines are, that links
-//! and paths exist, and that nothing names the place where it was written. Each rule is a function
-//! from text to findings, and is shown able to fail.
+//! Checks the rules in ARCHITECTURE.md and STYLE.md that can be verified automatically.
+//!
+//! The rules cover the dependencies between crates and modules, the length of files, functions and
+//! lines, the links and paths in documents, and references to the development environment. Each
+//! rule is a function from text to findings, and each test also shows that its rule can fail.
 
 mod circles;
 mod dependencies;
@@ -16,7 +17,7 @@ mod tokens;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The libraries and what each may import of this workspace.
+/// Each workspace crate, with the other workspace crates that it may depend on.
 const EDGES: [(&str, &[&str]); 8] = [
     ("etcdr-sha256", &[]),
     ("etcdr-schemas", &["etcdr-sha256"]),
@@ -41,8 +42,9 @@ const EDGES: [(&str, &[&str]); 8] = [
     ),
 ];
 
-/// Crates that only one of ours may name, so that each concern has one place.
-const CONFINED: [(&str, &[&str]); 18] = [
+/// External crates, each with the only workspace crates that may depend on it. This keeps each
+/// concern in one place.
+const RESTRICTED_DEPENDENCIES: [(&str, &[&str]); 18] = [
     ("object_store", &["etcdr-repository"]),
     ("zstd", &["etcdr-repository"]),
     ("age", &["etcdr-repository"]),
@@ -63,8 +65,9 @@ const CONFINED: [(&str, &[&str]); 18] = [
     ("getrandom", &["etcdr"]),
 ];
 
-/// What a synchronous, offline or contracts-only crate must do without.
-const WITHOUT: [(&str, &[&str]); 2] = [
+/// The crates that must stay synchronous and offline, each with the dependencies that it must not
+/// have.
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 2] = [
     ("etcdr-schemas", &["tokio", "tonic", "object_store", "reqwest", "rustix"]),
     (
         "etcdr-restore-engine",
@@ -72,9 +75,9 @@ const WITHOUT: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// What only the command line does: print, read arguments and environment, exit, ask for the time
-/// and for random numbers.
-const ONLY_CLI: [&str; 13] = [
+/// The calls that only the `cli` crate may make: printing, reading arguments and the environment,
+/// exiting, and reading the clock or random numbers.
+const CLI_ONLY_CALLS: [&str; 13] = [
     "println!(",
     "print!(",
     "eprintln!(",
@@ -90,38 +93,40 @@ const ONLY_CLI: [&str; 13] = [
     "is_terminal(",
 ];
 
-struct Crate {
+/// A workspace crate and its normal dependencies.
+struct WorkspaceCrate {
     name: String,
     dependencies: Vec<String>,
 }
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// What cargo says about the crates of the workspace.
+/// Returns Cargo's metadata for the workspace crates.
 fn metadata() -> cargo_metadata::Metadata {
     cargo_metadata::MetadataCommand::new()
-        .manifest_path(root().join("Cargo.toml"))
+        .manifest_path(workspace_root().join("Cargo.toml"))
         .no_deps()
         .other_options(vec!["--offline".to_owned()])
         .exec()
         .expect("cargo metadata")
 }
 
-/// `cargo tree` over the workspace, a package a line.
+/// Runs `cargo tree` on the workspace, and returns its output with one package per line.
 #[expect(clippy::disallowed_methods, reason = "cargo wants the environment it was started with")]
 fn cargo_tree(args: &[&str]) -> String {
     let mut command = std::process::Command::new(env!("CARGO"));
     command.args(["tree", "--offline", "--workspace", "--prefix", "none"]).args(args);
-    let output = command.current_dir(root()).output().expect("cargo can be started");
+
+    let output = command.current_dir(workspace_root()).output().expect("cargo can be started");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}\nRun `cargo fetch`, as `make test` does.");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn crates() -> Vec<Crate> {
-    let all = metadata().packages.into_iter().map(|package| Crate {
+fn crates() -> Vec<WorkspaceCrate> {
+    let crates = metadata().packages.into_iter().map(|package| WorkspaceCrate {
         name: package.name.to_string(),
         dependencies: package
             .dependencies
@@ -130,66 +135,74 @@ fn crates() -> Vec<Crate> {
             .map(|dependency| dependency.name.clone())
             .collect(),
     });
-    all.collect()
+    crates.collect()
 }
 
-fn edge_findings(crates: &[Crate]) -> Vec<String> {
-    let ours: Vec<&str> = crates.iter().map(|one| one.name.as_str()).collect();
+/// Reports dependencies between workspace crates that [`EDGES`] does not allow.
+fn edge_findings(crates: &[WorkspaceCrate]) -> Vec<String> {
+    let workspace_names: Vec<&str> = crates.iter().map(|member| member.name.as_str()).collect();
     let edges: BTreeMap<_, _> = EDGES.into_iter().collect();
-    let mut found = Vec::new();
-    for one in crates.iter().filter(|one| one.name != "etcdr-tests") {
-        let Some(allowed) = edges.get(one.name.as_str()) else {
-            found.push(format!("{} has no row in EDGES", one.name));
+
+    let mut findings = Vec::new();
+    for member in crates.iter().filter(|member| member.name != "etcdr-tests") {
+        let Some(allowed) = edges.get(member.name.as_str()) else {
+            findings.push(format!("{} has no row in EDGES", member.name));
             continue;
         };
-        for name in one.dependencies.iter().map(String::as_str) {
-            if ours.contains(&name) && !allowed.contains(&name) {
-                found.push(format!("{} must not import {name}", one.name));
+        for name in member.dependencies.iter().map(String::as_str) {
+            if workspace_names.contains(&name) && !allowed.contains(&name) {
+                findings.push(format!("{} must not import {name}", member.name));
             }
         }
     }
-    found
+    findings
 }
 
-fn confined_findings(crates: &[Crate]) -> Vec<String> {
-    let mut found = Vec::new();
-    for one in crates {
-        for name in one.dependencies.iter().map(String::as_str) {
-            let owners = CONFINED.iter().find(|(confined, _)| *confined == name);
-            if owners.is_some_and(|(_, owners)| !owners.contains(&one.name.as_str())) {
-                found.push(format!("{} must not name {name}", one.name));
+/// Reports external dependencies that a crate is not allowed to have.
+fn restricted_dependency_findings(crates: &[WorkspaceCrate]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for member in crates {
+        for name in member.dependencies.iter().map(String::as_str) {
+            let owners = RESTRICTED_DEPENDENCIES.iter().find(|(restricted, _)| *restricted == name);
+            if owners.is_some_and(|(_, owners)| !owners.contains(&member.name.as_str())) {
+                findings.push(format!("{} must not name {name}", member.name));
             }
-            let without = WITHOUT.iter().find(|(crate_name, _)| *crate_name == one.name);
-            if without.is_some_and(|(_, banned)| banned.contains(&name)) {
-                found.push(format!("{} must do without {name}", one.name));
+
+            let forbidden =
+                FORBIDDEN_DEPENDENCIES.iter().find(|(crate_name, _)| *crate_name == member.name);
+            if forbidden.is_some_and(|(_, banned)| banned.contains(&name)) {
+                findings.push(format!("{} must do without {name}", member.name));
             }
         }
     }
-    found
+    findings
 }
 
-/// Every file of ours below a directory whose name has this ending, with its text.
-fn files(dir: &str, ending: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    let mut open = vec![root().join(dir)];
-    while let Some(dir) = open.pop() {
+/// Returns the path and the text of every project file under `dir` whose name ends with `suffix`.
+fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
+    let mut matches = Vec::new();
+    let mut pending_dirs = vec![workspace_root().join(dir)];
+    while let Some(dir) = pending_dirs.pop() {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
-            let (path, name) = (entry.path(), entry.file_name().display().to_string());
-            let hidden = name.starts_with('.') && name != ".ci";
-            if path.is_dir() && !hidden && name != "target" && name != "bench-results" {
-                open.push(path);
-            } else if name.ends_with(ending) && !path.is_dir() {
+            let path = entry.path();
+            let name = entry.file_name().display().to_string();
+            let is_hidden = name.starts_with('.') && name != ".ci";
+            if path.is_dir() && !is_hidden && name != "target" && name != "bench-results" {
+                pending_dirs.push(path);
+            } else if name.ends_with(suffix) && !path.is_dir() {
                 let text = std::fs::read(&path).expect("a file of ours can be read");
-                let shown = path.strip_prefix(root()).unwrap_or(&path).display().to_string();
-                found.push((shown, String::from_utf8_lossy(&text).into_owned()));
+                let relative_path =
+                    path.strip_prefix(workspace_root()).unwrap_or(&path).display().to_string();
+                matches.push((relative_path, String::from_utf8_lossy(&text).into_owned()));
             }
         }
     }
-    found.sort();
-    found
+
+    matches.sort();
+    matches
 }
 
-const LIBRARIES: [&str; 7] = [
+const LIBRARY_SOURCE_DIRS: [&str; 7] = [
     "sha256/src",
     "schemas/src",
     "restore-engine/src",
@@ -200,46 +213,52 @@ const LIBRARIES: [&str; 7] = [
 ];
 
 fn library_sources() -> Vec<(String, String)> {
-    LIBRARIES.iter().flat_map(|dir| files(dir, ".rs")).collect()
+    LIBRARY_SOURCE_DIRS.iter().flat_map(|dir| read_files(dir, ".rs")).collect()
 }
 
+/// Returns the handwritten sources of the libraries, the CLI and the test harness.
 fn all_sources() -> Vec<(String, String)> {
-    let mut all = library_sources();
-    all.extend(files("cli/src", ".rs"));
-    all.extend(files("tests/src", ".rs"));
-    // Generated from the .proto files.
+    let mut sources = library_sources();
+    sources.extend(read_files("cli/src", ".rs"));
+    sources.extend(read_files("tests/src", ".rs"));
+    // These files are generated from the .proto files.
     let generated = ["schemas/src/pb/", "agent/src/admin/api/"];
-    all.retain(|(path, _)| !generated.iter().any(|folder| path.starts_with(folder)));
-    all
+    sources.retain(|(path, _)| !generated.iter().any(|dir| path.starts_with(dir)));
+    sources
 }
 
-/// The part of a file that is not its test module.
+/// Returns the text of a source file up to its inline test module.
 fn without_tests(text: &str) -> &str {
-    // `mod tests;` declares a file, and product code may follow it.
-    let mut modules = text.match_indices("\n#[cfg(test)]\nmod ").map(|(at, _)| at);
-    let is_inline = |at: &usize| text[*at..].lines().nth(2).is_some_and(|line| line.contains('{'));
-    modules.find(is_inline).map_or(text, |at| &text[..at])
+    // Skip `mod tests;`, which only declares a file and may be followed by product code.
+    let mut modules = text.match_indices("\n#[cfg(test)]\nmod ").map(|(offset, _)| offset);
+    let is_inline =
+        |offset: &usize| text[*offset..].lines().nth(2).is_some_and(|line| line.contains('{'));
+    modules.find(is_inline).map_or(text, |offset| &text[..offset])
 }
 
+/// Returns the numbered lines of code in a file, excluding its test module.
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     tokens::lines_with_code(without_tests(text)).into_iter()
 }
 
-fn only_cli_findings(path: &str, text: &str) -> Vec<String> {
+/// Reports calls that only the `cli` crate may make.
+fn cli_only_findings(path: &str, text: &str) -> Vec<String> {
     let hits = code_lines(text).filter_map(|(number, line)| {
-        let word = ONLY_CLI.iter().find(|word| contains_word(line, word))?;
+        let word = CLI_ONLY_CALLS.iter().find(|word| contains_word(line, word))?;
         Some(format!("{path}:{number}: only cli may use {word}"))
     });
     hits.collect()
 }
 
-/// `print!(` is not in `eprint!(`, nor `env::var` in `my_env::var`.
+/// Returns `true` if `word` occurs in `line` at the start of an identifier. For example, `print!(`
+/// does not match `eprint!(`.
 fn contains_word(line: &str, word: &str) -> bool {
-    line.match_indices(word)
-        .any(|(at, _)| !line[..at].ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_'))
+    line.match_indices(word).any(|(offset, _)| {
+        !line[..offset].ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+    })
 }
 
-/// A crate that does not take the workspace's lints would not forbid unsafe code.
+/// Reports a Cargo manifest that does not inherit the workspace lints, which forbid unsafe code.
 fn lint_findings(path: &str, text: &str) -> Vec<String> {
     if text.contains("[lints]\nworkspace = true") {
         Vec::new()
@@ -248,8 +267,10 @@ fn lint_findings(path: &str, text: &str) -> Vec<String> {
     }
 }
 
-/// In the command line, one module prints, and escapes what it prints. An export goes to stdout as
-/// it is, and to ask what a stream is prints nothing.
+/// Reports CLI code that prints without using the `output` module, which escapes what it prints.
+///
+/// Two uses are allowed: `output::stdout()`, through which an export is written unescaped, and
+/// queries about the terminal, which print nothing.
 fn print_findings(path: &str, text: &str) -> Vec<String> {
     if path == "cli/src/output.rs" {
         return Vec::new();
@@ -257,15 +278,16 @@ fn print_findings(path: &str, text: &str) -> Vec<String> {
     let hits = code_lines(text).filter_map(|(number, line)| {
         let line = line.replace("output::stdout()", "");
         let prints = contains_word(&line, "stdout()") || contains_word(&line, "stderr()");
-        let asks = line.contains("is_terminal()") || line.contains("tcgetwinsize(");
-        (prints && !asks).then(|| format!("{path}:{number}: only cli/src/output.rs prints"))
+        let queries_terminal = line.contains("is_terminal()") || line.contains("tcgetwinsize(");
+        (prints && !queries_terminal)
+            .then(|| format!("{path}:{number}: only cli/src/output.rs prints"))
     });
     hits.collect()
 }
 
-/// In the engine, one module writes local files.
+/// Reports restore engine code that writes local files outside the `durable` module.
 fn local_write_findings(path: &str, text: &str) -> Vec<String> {
-    const WRITES: [&str; 7] = [
+    const WRITE_CALLS: [&str; 7] = [
         "File::create",
         "OpenOptions",
         "fs::write(",
@@ -274,59 +296,70 @@ fn local_write_findings(path: &str, text: &str) -> Vec<String> {
         "fs::create_dir",
         "fs::copy(",
     ];
-    // Patching opens a staged file that durable made, and makes none.
+
+    // `patch` only opens a staged file that `durable` has created.
     if ["restore-engine/src/disk/durable.rs", "restore-engine/src/format/bolt/patch.rs"]
         .contains(&path)
     {
         return Vec::new();
     }
+
     let hits = code_lines(text).filter_map(|(number, line)| {
-        let word = WRITES.iter().find(|word| contains_word(line, word))?;
+        let word = WRITE_CALLS.iter().find(|word| contains_word(line, word))?;
         Some(format!("{path}:{number}: only durable may use {word}"))
     });
     hits.collect()
 }
 
-/// In the repository, one module builds object keys.
-fn key_findings(path: &str, text: &str) -> Vec<String> {
-    const PARTS: [&str; 5] = ["manifests/", "images/", "pieces/", ".minisig\"", "\"etcdr.json\""];
+/// Reports repository code that builds object keys outside the `layout` module.
+fn object_key_findings(path: &str, text: &str) -> Vec<String> {
+    const KEY_FRAGMENTS: [&str; 5] =
+        ["manifests/", "images/", "pieces/", ".minisig\"", "\"etcdr.json\""];
     if path == "repository/src/layout.rs" || path.starts_with("repository/src/layout/") {
         return Vec::new();
     }
+
     let hits = code_lines(text).filter_map(|(number, line)| {
-        let part = PARTS.iter().find(|part| line.contains('"') && line.contains(*part))?;
+        let part = KEY_FRAGMENTS.iter().find(|part| line.contains('"') && line.contains(*part))?;
         Some(format!("{path}:{number}: only layout may build a key with {part}"))
     });
     hits.collect()
 }
 
 #[track_caller]
-fn assert_none(found: Vec<String>) {
-    assert!(found.is_empty(), "{} findings:\n{}", found.len(), found.join("\n"));
+fn assert_no_findings(findings: Vec<String>) {
+    assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
 }
 
-/// Runs a rule over files.
-fn over(files: Vec<(String, String)>, rule: fn(&str, &str) -> Vec<String>) -> Vec<String> {
+/// Applies `rule` to each file, and returns all findings.
+fn apply_rule(files: Vec<(String, String)>, rule: fn(&str, &str) -> Vec<String>) -> Vec<String> {
     files.iter().flat_map(|(path, text)| rule(path, text)).collect()
 }
 
-fn planted(name: &str, dependencies: &[&str]) -> Vec<Crate> {
-    let mut all = crates();
-    let one = all.iter_mut().find(|one| one.name == name).expect("a crate of ours");
-    one.dependencies.extend(dependencies.iter().map(|name| (*name).to_owned()));
-    all
+/// Returns the workspace crates, with extra `dependencies` added to the crate called `name`.
+fn crates_with_added_dependencies(name: &str, dependencies: &[&str]) -> Vec<WorkspaceCrate> {
+    let mut members = crates();
+    let member = members.iter_mut().find(|member| member.name == name).expect("a crate of ours");
+    member.dependencies.extend(dependencies.iter().map(|name| (*name).to_owned()));
+    members
 }
 
 #[test]
 fn crates_depend_in_one_direction() {
-    assert_none(edge_findings(&crates()));
-    assert_eq!(edge_findings(&planted("etcdr-node", &["etcdr-repository"])).len(), 1);
-    assert_eq!(edge_findings(&planted("etcdr-schemas", &["etcdr-node"])).len(), 1);
+    assert_no_findings(edge_findings(&crates()));
+    assert_eq!(
+        edge_findings(&crates_with_added_dependencies("etcdr-node", &["etcdr-repository"])).len(),
+        1
+    );
+    assert_eq!(
+        edge_findings(&crates_with_added_dependencies("etcdr-schemas", &["etcdr-node"])).len(),
+        1
+    );
 }
 
 #[test]
-fn each_concern_has_one_crate() {
-    assert_none(confined_findings(&crates()));
+fn restricted_dependencies_stay_in_their_crates() {
+    assert_no_findings(restricted_dependency_findings(&crates()));
     for (name, dependency) in [
         ("etcdr-node", "zstd"),
         ("etcdr-repository", "tonic"),
@@ -334,7 +367,8 @@ fn each_concern_has_one_crate() {
         ("etcdr-schemas", "tokio"),
     ] {
         assert_eq!(
-            confined_findings(&planted(name, &[dependency])).len(),
+            restricted_dependency_findings(&crates_with_added_dependencies(name, &[dependency]))
+                .len(),
             1,
             "{name} {dependency}"
         );
@@ -342,20 +376,21 @@ fn each_concern_has_one_crate() {
 }
 
 #[test]
-fn only_the_command_line_prints_and_asks_clock_and_environment() {
+fn only_cli_prints_and_reads_the_clock_and_environment() {
     let mut sources = library_sources();
     sources.retain(|(path, _)| !path.starts_with("schemas/src/pb/"));
     assert!(sources.len() > 10, "the sources were not found");
-    assert_none(over(sources, only_cli_findings));
+    assert_no_findings(apply_rule(sources, cli_only_findings));
+
     for line in [
         "    println!(\"x\");",
         "let t = chrono::Utc::now();",
         "if std::env::var(\"X\").is_ok() {}",
         "mod a;\n#[cfg(test)]\nmod tests;\nfn f() { println!() }",
     ] {
-        assert_eq!(only_cli_findings("a.rs", line).len(), 1, "{line}");
+        assert_eq!(cli_only_findings("a.rs", line).len(), 1, "{line}");
     }
-    assert_none(only_cli_findings(
+    assert_no_findings(cli_only_findings(
         "a.rs",
         "// println!(\n\n#[cfg(test)]\nmod tests { println!() }",
     ));
@@ -363,71 +398,77 @@ fn only_the_command_line_prints_and_asks_clock_and_environment() {
 
 #[test]
 fn unsafe_code_is_forbidden_everywhere() {
-    let workspace = std::fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
+    let workspace =
+        std::fs::read_to_string(workspace_root().join("Cargo.toml")).expect("Cargo.toml");
     assert!(workspace.contains("unsafe_code = \"forbid\""));
-    let manifests: Vec<_> =
-        files(".", "Cargo.toml").into_iter().filter(|(path, _)| path.contains("/Cargo")).collect();
+
+    let manifests: Vec<_> = read_files(".", "Cargo.toml")
+        .into_iter()
+        .filter(|(path, _)| path.contains("/Cargo"))
+        .collect();
     assert!(manifests.len() >= 7);
     let members =
         manifests.into_iter().filter(|(path, _)| path != "./Cargo.toml" && !path.contains("fuzz"));
-    assert_none(over(members.collect(), lint_findings));
+    assert_no_findings(apply_rule(members.collect(), lint_findings));
     assert_eq!(lint_findings("x/Cargo.toml", "[package]\nname = \"x\"\n").len(), 1);
 }
 
 #[test]
-fn sibling_modules_form_no_circle() {
-    let members = root().read_dir().expect("the workspace").flatten();
+fn sibling_modules_have_no_dependency_cycles() {
+    let members = workspace_root().read_dir().expect("the workspace").flatten();
     let members: Vec<_> = members.filter(|entry| entry.path().join("src").is_dir()).collect();
     assert!(members.len() >= 7, "the crates were not found");
+
     for member in members {
         let name = member.file_name().display().to_string();
         let src = format!("{name}/src/");
-        let sources = files(&src, ".rs").into_iter().filter_map(|(path, text)| {
-            let below = path.strip_prefix(&src)?.to_owned();
-            // Programs of their own, and what is generated.
-            (!below.starts_with("bin/") && !below.starts_with("pb/")).then_some((below, text))
+        let sources = read_files(&src, ".rs").into_iter().filter_map(|(path, text)| {
+            let relative_path = path.strip_prefix(&src)?.to_owned();
+            // Skip separate binaries and generated code.
+            (!relative_path.starts_with("bin/") && !relative_path.starts_with("pb/"))
+                .then_some((relative_path, text))
         });
-        assert_none(circles::circle_findings(&name, &sources.collect::<Vec<_>>()));
+        assert_no_findings(circles::module_cycle_findings(&name, &sources.collect::<Vec<_>>()));
     }
 }
 
 #[test]
-fn methods_of_a_type_form_no_circle_over_files() {
-    let found: Vec<_> = [&LIBRARIES[..], &["cli/src"]]
+fn methods_of_a_type_have_no_call_cycles_across_files() {
+    let findings: Vec<_> = [&LIBRARY_SOURCE_DIRS[..], &["cli/src"]]
         .concat()
         .iter()
-        .flat_map(|dir| circles::method_circles(&files(dir, ".rs")))
+        .flat_map(|dir| circles::method_cycle_findings(&read_files(dir, ".rs")))
         .collect();
-    assert_none(found);
+    assert_no_findings(findings);
 }
 
 #[test]
-fn one_module_writes_local_files_and_one_builds_keys() {
-    assert_none(over(files("restore-engine/src", ".rs"), local_write_findings));
-    assert_none(over(files("repository/src", ".rs"), key_findings));
+fn only_durable_writes_files_and_only_layout_builds_keys() {
+    assert_no_findings(apply_rule(read_files("restore-engine/src", ".rs"), local_write_findings));
+    assert_no_findings(apply_rule(read_files("repository/src", ".rs"), object_key_findings));
     assert_eq!(local_write_findings("restore-engine/src/x.rs", "fs::rename(a, b)?;").len(), 1);
     assert_eq!(
-        key_findings("repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")").len(),
+        object_key_findings("repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")").len(),
         1
     );
 }
 
 #[test]
-fn one_module_prints() {
-    assert_none(over(files("cli/src", ".rs"), print_findings));
+fn only_the_output_module_prints() {
+    assert_no_findings(apply_rule(read_files("cli/src", ".rs"), print_findings));
     let line = "writeln!(std::io::stderr(), \"{name}\")?;";
     assert_eq!(print_findings("cli/src/x.rs", line).len(), 1);
 }
 
 #[test]
-fn native_tls_stacks_stay_out() {
-    let lock = std::fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock");
-    let rule = |text: &str| {
+fn lockfile_has_no_native_tls_library() {
+    let lock = std::fs::read_to_string(workspace_root().join("Cargo.lock")).expect("Cargo.lock");
+    let count_native_tls_crates = |text: &str| {
         ["openssl-sys", "native-tls"]
             .iter()
             .filter(|name| text.contains(&format!("name = \"{name}\"")))
             .count()
     };
-    assert_eq!(rule(&lock), 0);
-    assert_eq!(rule("name = \"openssl-sys\""), 1);
+    assert_eq!(count_native_tls_crates(&lock), 0);
+    assert_eq!(count_native_tls_crates("name = \"openssl-sys\""), 1);
 }

@@ -1,187 +1,217 @@
-//! The paths that a source file names: those of its `use` trees and those in its code, each with
-//! the inline module that it stands in. What is under `#[cfg(test)]` is left out.
+//! Extracts the paths that a source file refers to, both in `use` declarations and in code. Items
+//! under `#[cfg(test)]` are ignored.
 
-use crate::tokens::{Token, tokens};
+use crate::tokens::{Token, tokenize};
 
-/// A path as it is written.
+/// A path as it appears in the source code.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Named {
-    /// The inline modules of the file around it.
-    pub(crate) inside: Vec<String>,
-    /// `crate`, `super` and `self` included.
+pub(crate) struct PathReference {
+    /// The inline modules that enclose the path, outermost first.
+    pub(crate) enclosing_modules: Vec<String>,
+    /// The segments of the path, including any `crate`, `super` or `self`.
     pub(crate) path: Vec<String>,
-    /// What a `use` makes of it in its module; none for a path in code and for a glob.
-    pub(crate) binds: Option<String>,
-    /// Counted from 1.
+    /// The name that a `use` declaration binds, or `None` for a glob import or a path in code.
+    pub(crate) imported_as: Option<String>,
+    /// The line number, starting at 1.
     pub(crate) line: usize,
 }
 
-/// What a file names, and which modules in files of their own it declares for tests only.
+/// The paths and modules that occur in a source file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Names {
-    pub(crate) named: Vec<Named>,
+pub(crate) struct FileReferences {
+    pub(crate) references: Vec<PathReference>,
+    /// The modules that are declared with `#[cfg(test)] mod name;`.
     pub(crate) test_modules: Vec<String>,
+    /// The paths of the inline modules, relative to the file's module.
     pub(crate) inline_modules: Vec<Vec<String>>,
 }
 
-/// Reads a file.
-pub(crate) fn names(text: &str) -> Names {
-    let mut names = Names::default();
-    let tokens = without_tests(&tokens(text), &mut names.test_modules);
-    let (mut at, mut depth) = (0, 0_usize);
-    // The inline modules that are open, with the depth of their braces.
-    let mut open: Vec<(String, usize)> = Vec::new();
-    while at < tokens.len() {
-        let inside = || open.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
-        match texts(&tokens[at..]) {
+/// Extracts the path references and the module declarations from a source file.
+pub(crate) fn parse_references(text: &str) -> FileReferences {
+    let mut file = FileReferences::default();
+    let tokens = strip_test_items(&tokenize(text), &mut file.test_modules);
+
+    let mut index = 0;
+    let mut depth = 0_usize;
+    // The inline modules around the current token, each with the brace depth of its body.
+    let mut open_modules: Vec<(String, usize)> = Vec::new();
+    while index < tokens.len() {
+        let enclosing_modules =
+            || open_modules.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
+        match peek_three(&tokens[index..]) {
             ["mod", name, "{"] => {
                 depth += 1;
-                open.push((name.to_owned(), depth));
-                names.inline_modules.push(open.iter().map(|(name, _)| name.clone()).collect());
-                at += 3;
+                open_modules.push((name.to_owned(), depth));
+                file.inline_modules
+                    .push(open_modules.iter().map(|(name, _)| name.clone()).collect());
+                index += 3;
             }
             ["use", first, _] if first != "<" => {
-                let mut tree =
-                    Tree { tokens: &tokens, at: at + 1, inside: inside(), found: vec![] };
-                tree.read(&[]);
-                at = tree.at;
-                names.named.extend(tree.found);
+                let mut parser = UseTreeParser {
+                    tokens: &tokens,
+                    position: index + 1,
+                    enclosing_modules: enclosing_modules(),
+                    references: vec![],
+                };
+                parser.parse_tree(&[]);
+                index = parser.position;
+                file.references.extend(parser.references);
             }
-            [first, "::", _] if tokens[at].is_word() && !continues(&tokens[..at]) => {
-                let line = tokens[at].line;
+            [first, "::", _]
+                if tokens[index].is_word() && !follows_path_or_dot(&tokens[..index]) =>
+            {
+                let line = tokens[index].line;
                 let mut path = vec![first.to_owned()];
-                at += 1;
-                while let ["::", next, _] = texts(&tokens[at..])
-                    && tokens[at + 1].is_word()
+                index += 1;
+                while let ["::", next, _] = peek_three(&tokens[index..])
+                    && tokens[index + 1].is_word()
                 {
                     path.push(next.to_owned());
-                    at += 2;
+                    index += 2;
                 }
-                names.named.push(Named { inside: inside(), path, binds: None, line });
+                file.references.push(PathReference {
+                    enclosing_modules: enclosing_modules(),
+                    path,
+                    imported_as: None,
+                    line,
+                });
             }
-            [sign, ..] => {
-                match sign {
+            [token, ..] => {
+                match token {
                     "{" => depth += 1,
                     "}" => {
-                        open.retain(|(_, opened)| *opened < depth);
+                        open_modules.retain(|(_, module_depth)| *module_depth < depth);
                         depth = depth.saturating_sub(1);
                     }
                     _ => {}
                 }
-                at += 1;
+                index += 1;
             }
         }
     }
-    names
+    file
 }
 
-/// The tokens of a file that are not under `#[cfg(test)]`.
+/// Returns the tokens of a file, excluding items under `#[cfg(test)]`.
 pub(crate) fn code_tokens(text: &str) -> Vec<Token<'_>> {
-    without_tests(&tokens(text), &mut Vec::new())
+    strip_test_items(&tokenize(text), &mut Vec::new())
 }
 
-/// The next three tokens, empty past the end.
-fn texts<'a>(tokens: &[Token<'a>]) -> [&'a str; 3] {
-    [0, 1, 2].map(|at| tokens.get(at).map_or("", |token| token.text))
+/// Returns the text of the first three tokens, padded with empty strings.
+fn peek_three<'a>(tokens: &[Token<'a>]) -> [&'a str; 3] {
+    [0, 1, 2].map(|index| tokens.get(index).map_or("", |token| token.text))
 }
 
-/// Whether the next word is a later part of a path, or a method.
-fn continues(before: &[Token<'_>]) -> bool {
-    before.last().is_some_and(|token| ["::", "."].contains(&token.text))
+/// Returns `true` if `preceding` ends with `::` or `.`, so that the next word cannot start a path.
+fn follows_path_or_dot(preceding: &[Token<'_>]) -> bool {
+    preceding.last().is_some_and(|token| ["::", "."].contains(&token.text))
 }
 
-/// One `use` tree.
-struct Tree<'a> {
+/// A parser for one `use` declaration.
+struct UseTreeParser<'a> {
     tokens: &'a [Token<'a>],
-    at: usize,
-    inside: Vec<String>,
-    found: Vec<Named>,
+    position: usize,
+    enclosing_modules: Vec<String>,
+    references: Vec<PathReference>,
 }
 
-impl Tree<'_> {
-    fn next(&self) -> &str {
-        self.tokens.get(self.at).map_or("", |token| token.text)
+impl UseTreeParser<'_> {
+    /// Returns the text of the current token, or an empty string at the end of the input.
+    fn peek(&self) -> &str {
+        self.tokens.get(self.position).map_or("", |token| token.text)
     }
 
-    /// Reads one branch and stops at the comma, brace or semicolon after it.
-    fn read(&mut self, before: &[String]) {
-        let mut path = before.to_vec();
-        let line = self.tokens.get(self.at).map_or(0, |token| token.line);
-        if path.is_empty() && self.next() == "::" {
-            // A crate by its name; the marker is no module of ours.
+    /// Parses one use tree under `prefix`, and stops at the comma, brace or semicolon that follows
+    /// it.
+    fn parse_tree(&mut self, prefix: &[String]) {
+        let mut path = prefix.to_vec();
+        let line = self.tokens.get(self.position).map_or(0, |token| token.line);
+        if path.is_empty() && self.peek() == "::" {
+            // A leading `::` refers to another crate. The marker never matches a module in this
+            // crate.
             path.push("::".to_owned());
         }
+
         let mut alias = None;
         loop {
-            match self.next() {
+            match self.peek() {
                 "{" => {
-                    self.at += 1;
-                    while !["}", ""].contains(&self.next()) {
-                        self.read(&path);
-                        if self.next() == "," {
-                            self.at += 1;
+                    self.position += 1;
+                    while !["}", ""].contains(&self.peek()) {
+                        self.parse_tree(&path);
+                        if self.peek() == "," {
+                            self.position += 1;
                         }
                     }
-                    self.at += 1;
+                    self.position += 1;
                     return;
                 }
                 "" | "," | "}" | ";" => break,
                 "*" => alias = Some("_".to_owned()),
                 "::" => {}
                 "as" => {
-                    self.at += 1;
-                    alias = Some(self.next().to_owned());
+                    self.position += 1;
+                    alias = Some(self.peek().to_owned());
                 }
-                // `a::{self, b}` names `a` itself.
+                // In `a::{self, b}`, `self` refers to `a`.
                 "self" if !path.is_empty() => {}
                 word => path.push(word.to_owned()),
             }
-            self.at += 1;
+            self.position += 1;
         }
-        let binds = alias.or_else(|| path.last().cloned()).filter(|name| name != "_");
-        self.found.push(Named { inside: self.inside.clone(), path, binds, line });
+
+        let imported_as = alias.or_else(|| path.last().cloned()).filter(|name| name != "_");
+        self.references.push(PathReference {
+            enclosing_modules: self.enclosing_modules.clone(),
+            path,
+            imported_as,
+            line,
+        });
     }
 }
 
-/// Leaves out each item, field or statement under `#[cfg(test)]`, and notes the modules among them.
-fn without_tests<'a>(all: &[Token<'a>], modules: &mut Vec<String>) -> Vec<Token<'a>> {
-    const MARK: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
-    let mut kept = Vec::new();
-    let mut at = 0;
-    while at < all.len() {
-        let marked = all[at..].iter().map(|token| token.text).take(MARK.len()).eq(MARK);
-        if !marked {
-            kept.push(all[at]);
-            at += 1;
+/// Removes each item, field or statement under `#[cfg(test)]`, and adds any `mod name;`
+/// declarations among them to `test_modules`.
+fn strip_test_items<'a>(tokens: &[Token<'a>], test_modules: &mut Vec<String>) -> Vec<Token<'a>> {
+    const CFG_TEST: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
+    let mut remaining = Vec::new();
+    let mut index = 0;
+    while index < tokens.len() {
+        let is_test_item =
+            tokens[index..].iter().map(|token| token.text).take(CFG_TEST.len()).eq(CFG_TEST);
+        if !is_test_item {
+            remaining.push(tokens[index]);
+            index += 1;
             continue;
         }
-        at += MARK.len();
-        let end = at + item(&all[at..]);
-        for three in all[at..end].windows(3) {
-            if let ["mod", name, ";"] = texts(three) {
-                modules.push(name.to_owned());
+
+        index += CFG_TEST.len();
+        let end = index + item_length(&tokens[index..]);
+        for window in tokens[index..end].windows(3) {
+            if let ["mod", name, ";"] = peek_three(window) {
+                test_modules.push(name.to_owned());
             }
         }
-        at = end;
+        index = end;
     }
-    kept
+    remaining
 }
 
-/// How many tokens the item at the beginning has, its further attributes included.
-fn item(tokens: &[Token<'_>]) -> usize {
+/// Returns the number of tokens in the item at the start of `tokens`, including its attributes.
+fn item_length(tokens: &[Token<'_>]) -> usize {
     let mut depth = 0_usize;
-    for (at, token) in tokens.iter().enumerate() {
+    for (index, token) in tokens.iter().enumerate() {
         match token.text {
             "(" | "[" | "{" => depth += 1,
-            ")" | "]" | "}" if depth == 0 => return at,
+            ")" | "]" | "}" if depth == 0 => return index,
             ")" | "]" => depth -= 1,
             "}" => {
                 depth -= 1;
                 if depth == 0 {
-                    return at + 1;
+                    return index + 1;
                 }
             }
-            ";" | "," if depth == 0 => return at + 1,
+            ";" | "," if depth == 0 => return index + 1,
             _ => {}
         }
     }
@@ -189,19 +219,19 @@ fn item(tokens: &[Token<'_>]) -> usize {
 }
 
 #[test]
-fn the_paths_of_a_file_are_found() {
+fn parse_references_finds_imports_and_paths_in_code() {
     let check = |text: &str, expected: &[&str]| {
-        let named = names(text).named;
-        let found: Vec<_> = named
+        let references = parse_references(text).references;
+        let actual: Vec<_> = references
             .iter()
-            .map(|one| {
-                let at = one.inside.join("::");
-                let path = one.path.join("::");
-                let binds = one.binds.as_deref().unwrap_or("-");
-                format!("{}:{at}:{path}:{binds}", one.line)
+            .map(|reference| {
+                let modules = reference.enclosing_modules.join("::");
+                let path = reference.path.join("::");
+                let imported_as = reference.imported_as.as_deref().unwrap_or("-");
+                format!("{}:{modules}:{path}:{imported_as}", reference.line)
             })
             .collect();
-        assert_eq!(found, expected, "{text}");
+        assert_eq!(actual, expected, "{text}");
     };
     check(
         "use crate::a;\nuse super::{b::{self, c as d}, e::*};",
@@ -222,5 +252,5 @@ fn the_paths_of_a_file_are_found() {
         "#[cfg(test)] #[path = \"x\"] mod tests { use super::a; }\nuse super::b;",
         &["2::super::b:b"],
     );
-    assert_eq!(names("#[cfg(test)]\nmod tests;\nmod a;").test_modules, ["tests"]);
+    assert_eq!(parse_references("#[cfg(test)]\nmod tests;\nmod a;").test_modules, ["tests"]);
 }
