@@ -141,8 +141,7 @@ impl From<etcdr_repository::Error> for Error {
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
-        const NOT_RECORDED: &str =
-            "No snapshot was recorded. etcd and existing snapshots were not modified.";
+        const NOT_RECORDED: &str = "No etcd keys or existing snapshots were modified.";
         match self {
             Self::Operation(error) => error.diagnosis_after(Work::Save),
             Self::Admin(error) => error.diagnosis(),

@@ -606,7 +606,7 @@ pub enum Error {
     },
     /// etcd is running on data other than the restored data.
     #[error(
-        "etcd is not running on the restored data: its HashKV at revision {revision} is {found} \
+        "etcd is running on the wrong data: its HashKV at revision {revision} is {found} \
          instead of {wanted}"
     )]
     OtherData {

@@ -337,8 +337,8 @@ fn no_base_advice(has_readable_records: bool) -> Message {
     let last_resort = " If you have no backup, pass --allow-data-loss to recover the records that \
         are still readable.";
     message![
-        "If the other members are healthy, add this member back to the cluster. Otherwise, replay \
-         the WAL on a snapshot: ",
+        "If the other members are healthy, remove this member and add it back with an empty data \
+         directory. Otherwise, replay the WAL on a snapshot: ",
         Subcommand::Restore.args(["latest", "--replay", "DIR", "--data-dir", "NEW-DIR"]),
         ".",
         if has_readable_records { last_resort } else { "" }

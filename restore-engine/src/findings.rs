@@ -9,8 +9,8 @@ use etcdr_schemas::report::{FindingKind, Severity};
 /// The advice for findings in which the snapshot data itself is corrupt.
 pub(crate) const USE_ANOTHER: &str = "Do not restore this snapshot. Restore a different snapshot \
     instead, and take a new snapshot now.";
-const RESTORE_AGAIN_ADVICE: &str =
-    "Do not start etcd on this data directory. Restore into a new directory instead.";
+const RESTORE_AGAIN_ADVICE: &str = "Do not start etcd on this data directory. If the cluster has \
+    quorum, replace this member. Otherwise, restore into a new directory.";
 const NO_ACTION_ADVICE: &str = "No action is needed.";
 
 /// Defines a `FindingKind` constant for each entry, and the list `ALL` of those constants.
@@ -62,7 +62,8 @@ kinds! {
          next time it starts.";
     /// The length field of the last WAL record points past the end of its segment.
     WAL_LENGTH = "wal.length", Warning,
-        "If etcd does not start, restore this data directory with `etcdr restore --file DIR`.",
+        "If etcd does not start, replace this member. If the cluster has lost quorum, restore \
+         this data directory with `etcdr restore --file DIR`.",
         [(Subcommand::Restore, &["--file", "DIR"])];
     /// There is data after the apparent end of the WAL.
     WAL_TRAILING = "wal.trailing", Warning,
@@ -78,20 +79,21 @@ kinds! {
     UNREADABLE = "medium.unreadable", Damage, USE_ANOTHER;
     /// A WAL record is corrupt.
     WAL_DAMAGED = "wal.damaged", Damage,
-        "Do not start etcd on this data directory. Restore from a snapshot or from another \
-         member's data.";
+        "Do not start etcd on this data directory. If the cluster has quorum, replace this \
+         member. Otherwise, restore from a snapshot or from another member's data.";
     /// The raft snapshot is corrupt.
     SNAP_DAMAGED = "snap.damaged", Damage,
-        "Do not start etcd on this data directory. Restore from a snapshot or from another \
-         member's data.";
+        "Do not start etcd on this data directory. If the cluster has quorum, replace this \
+         member. Otherwise, restore from a snapshot or from another member's data.";
     /// A raft snapshot file that etcd would skip at startup.
     SNAP_SKIPPED = "snap.skipped", Notice,
         "No action is needed for this file. etcd skips the file and starts from an older raft \
          snapshot or from the WAL.";
     /// There is no raft snapshot from which the WAL continues.
     SNAP_MISSING = "snap.missing", Damage,
-        "Do not start etcd 3.6 or earlier on this data directory. Restore from a snapshot or from \
-         another member's data. etcd 3.7 can start without a raft snapshot.";
+        "Do not start etcd 3.6 or earlier on this data directory. If the cluster has quorum, \
+         replace this member. Otherwise, restore from a snapshot or from another member's data. \
+         etcd 3.7 can start without a raft snapshot.";
     /// The member has keys in etcd's v2 store.
     V2_KEYS = "store.v2_keys", Warning,
         "Keep a copy of the entire data directory, or migrate these keys to the v3 API. Snapshots \

@@ -118,7 +118,7 @@ impl Diagnosis {
     #[must_use]
     pub fn unknown() -> Self {
         let next = "Run the command again with ETCDR_LOG=debug for more details.";
-        Self::permanent(ExitCode::Failed, "Nothing was changed by this command.", next)
+        Self::permanent(ExitCode::Failed, "Completed steps remain in effect.", next)
     }
 
     /// Creates the diagnosis of an error that may not occur again on a retry.

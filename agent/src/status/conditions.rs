@@ -266,7 +266,7 @@ pub(super) static QUOTA_NEAR: ConditionKind = mild("quota.soon", || {
     message![
         "Compact and defragment etcd, or raise --quota-backend-bytes. To find out what is growing, \
          run ",
-        Subcommand::Inspect,
+        Subcommand::Inspect.args(["latest"]),
         "."
     ]
 });

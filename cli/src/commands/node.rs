@@ -26,8 +26,8 @@ mod requests;
 /// Supervise an etcd member and its agent as one service
 ///
 /// The supervisor checks the member's data before each start, restarts etcd when it exits, and
-/// takes snapshots as `etcdr agent` does. If the supervisor crashes, etcd keeps running and the
-/// next supervisor takes it over.
+/// takes snapshots as `etcdr agent` does. By default, if the supervisor crashes, etcd keeps running
+/// and the next supervisor takes it over.
 ///
 /// All settings come from the configuration file (--config), with etcd's own settings under `node`.
 /// SIGHUP reloads the etcdr binary and the configuration without restarting etcd.

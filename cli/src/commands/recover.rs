@@ -68,7 +68,7 @@ pub(super) struct Args {
     #[arg(long)]
     undo: bool,
 
-    /// Only restore missing host files
+    /// Restore missing host files, and start etcd if its manifest was one of them
     #[arg(long)]
     files: bool,
 

@@ -540,8 +540,8 @@ const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged
     snapshot appears in the list of snapshots, it is complete.";
 const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit only writes its own reports.";
 const NOTHING_DELETED: &str = "Nothing was deleted.";
-const LISTED_SNAPSHOTS_INTACT: &str = "All snapshots that are still listed are intact. etcdr only \
-    removed data that had already been selected for deletion.";
+const LISTED_SNAPSHOTS_INTACT: &str = "The snapshots that are still listed were not modified. \
+    etcdr only removed data that had already been selected for deletion.";
 const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
     intact, and partially copied snapshots are never listed.";
 const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \

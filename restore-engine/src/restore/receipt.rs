@@ -171,7 +171,8 @@ const UNDO_HEADING: &str = "To undo this restore, stop etcd and run";
 const JOIN_HEADING: &str = "Once etcd is running, add the other members one at a time. Start each \
     one with an empty data\ndirectory and the settings that `member add` prints, then run \
     `etcdctl member promote`";
-const COPY_HEADING: &str = "Copy each directory to the same path on its member's host";
+const COPY_HEADING: &str = "Copy each directory to the same path on its member's host, where it \
+                            must not exist yet";
 
 /// Formats each command as a `member: command` line.
 fn member_lines(commands: &[MemberCommand]) -> impl Iterator<Item = String> {

@@ -208,7 +208,7 @@ async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<Exit
 
     let promotion_error = |what: String| CliError {
         what,
-        safe: "The cluster membership was not changed.".into(),
+        safe: "No member was added or removed.".into(),
         next: "Retry once the learner has caught up. Run `etcdctl member list` to see which \
                members are learners."
             .into(),

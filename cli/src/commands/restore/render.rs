@@ -75,7 +75,7 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     }
     lines.push(String::new());
     lines.extend(render_member_commands(&plan.member_commands));
-    let heading = "Copy each directory to the same path on its host:";
+    let heading = "Copy each directory to the same path on its host, where it must not exist yet:";
     lines.extend(render_commands(heading, &receipt.copy_commands));
 
     let is_simple_restore = plan.members.len() == 1 && plan.checklist.is_empty();
@@ -92,7 +92,8 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
         }
     }
 
-    let heading = "Once etcd is running, add the other members one at a time:";
+    let heading = "Once etcd is running, add the other members one at a time, each with an empty \
+                   data directory:";
     lines.extend(render_commands(heading, &plan.join_commands));
     lines.extend(if is_full_output {
         render_checklist(&plan.checklist)

@@ -270,7 +270,8 @@ impl Adviser<'_> {
                     ),
                     None => (
                         "This host's CAs would reject the nodes and tokens of the restored \
-                         cluster. Unless you replaced the CAs on purpose, move them aside so that \
+                         cluster. Unless you replaced the CAs on purpose, move the whole \
+                         Kubernetes directory aside, including the static pod manifests, so that \
                          the saved CAs can be restored:",
                         kubernetes_dir,
                     ),

@@ -72,7 +72,7 @@ pub enum RecoverError {
     },
     /// etcd started, but not on the restored data.
     #[error(
-        "etcd is not running on the restored data: it reports cluster {} at revision {}, but the \
+        "etcd is running on the wrong data: it reports cluster {} at revision {}, but the \
          restore created cluster {} at revision {}",
         found.0, found.1, expected.0, expected.1
     )]
@@ -165,7 +165,7 @@ impl Diagnose for RecoverError {
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED, FIX_AND_REPEAT.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
-                "No keys were deleted. The NOSPACE alarm is still active.",
+                "No keys were deleted. Any NOSPACE alarm is still active.",
                 message![
                     "Set ",
                     Message::code(format!("--quota-backend-bytes={suggested_quota}")),

@@ -131,7 +131,8 @@ impl ManualRestore<'_> {
             )),
             Some(self.on_this_host("Restore this member:", commands.collect())),
             Some(general_instruction(
-                "Add the other members one at a time, with the commands that the restore prints.",
+                "Add the other members one at a time, with the commands that the restore prints. \
+                 Start each one with an empty data directory.",
                 [],
             )),
             self.is_kubernetes.then(|| general_instruction(start_kubernetes, [])),

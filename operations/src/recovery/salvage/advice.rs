@@ -50,14 +50,8 @@ pub(super) fn next_step(
         command = command.args(["--wal-dir"]).value(dir.wal.display());
     }
 
-    let (situation, condition) = if can_start {
-        (
-            "etcd can start on this directory.",
-            " If the cluster has permanently lost its quorum, run ",
-        )
-    } else {
-        (REJOIN_ADVICE, " Otherwise run ")
-    };
+    let situation = if can_start { "etcd can start on this directory." } else { REJOIN_ADVICE };
+    let condition = " If the cluster has permanently lost its quorum, run ";
     message![situation, caveats, condition, command.args(["--replace"]), ". ", outcome]
 }
 
@@ -129,8 +123,12 @@ fn best_command(
 }
 
 fn describe_local_recovery(salvage: &Salvage) -> String {
-    let loss = notices::describe_loss(salvage)
-        .unwrap_or_else(|| "No write that reached this member's WAL is lost.".to_owned());
+    let loss = if notices::is_lossless(salvage) {
+        "No write that reached this member's WAL is lost.".to_owned()
+    } else {
+        notices::describe_loss(salvage)
+            .unwrap_or_else(|| "The database is damaged, so some writes may be missing.".to_owned())
+    };
     let source = match salvage.base {
         SalvageBase::Empty => "the WAL alone".to_owned(),
         base => format!("{} and the WAL", notices::base_name(base)),

@@ -104,11 +104,18 @@ fn base_warning(salvage: &Salvage) -> Option<Notice> {
         }
     };
 
-    // A base that is used despite its rejection may itself lack writes.
-    let is_lossless = describe_loss(salvage).is_none() && !is_rejected(salvage.base);
-    let outcome = if is_lossless { " No write in this member's WAL was lost." } else { "" };
+    let outcome =
+        if is_lossless(salvage) { " No write in this member's WAL was lost." } else { "" };
     let cause = if cause.is_empty() { cause } else { format!(" Cause: {cause}.") };
     Some(NoticeKind::SalvageBase.with(format!("{problem}{outcome}{cause}")))
+}
+
+/// Returns `true` if the replay recovered every write in the WAL. A base that is used despite its
+/// rejection may itself lack writes.
+pub(super) fn is_lossless(salvage: &Salvage) -> bool {
+    let is_base_rejected =
+        salvage.rejected_bases.iter().any(|rejected| rejected.base == salvage.base);
+    describe_loss(salvage).is_none() && !is_base_rejected
 }
 
 /// Returns the notices for a restore that keeps only the readable records of a corrupt database.

@@ -199,8 +199,8 @@ fn undo_limits(
     if entries.iter().any(|entry| entry.previous.is_some()) {
         limits.push(format!(
             "Replaced values are read from etcd's history, which Kubernetes compacts after 5 \
-             minutes. After that, undelete the replaced objects from the change archive at \
-             @r{before}."
+             minutes. After that, use undelete --replace to restore them from the change archive \
+             at @r{before}."
         ));
     }
     if !deletions.is_empty() {

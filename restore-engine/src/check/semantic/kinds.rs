@@ -67,8 +67,9 @@ kinds! {
     ALARM_ROW = "alarm.row", Damage, USE_ANOTHER;
     /// A member has an active NOSPACE alarm.
     ALARM_NOSPACE = "alarm.nospace", Notice,
-        "Restore with `etcdr restore`, which clears the alarm. If you restore with another tool, \
-         the cluster is read-only until you run `etcdctl alarm disarm`.",
+        "If you restore this snapshot, use `etcdr restore`, which clears the alarm. If you \
+         restore with another tool, the cluster is read-only until you run `etcdctl alarm \
+         disarm`.",
         [(Subcommand::Restore, &[])];
     /// A member has an active CORRUPT alarm.
     ALARM_CORRUPT = "alarm.corrupt", Warning,
