@@ -1,6 +1,8 @@
-//! Agents that share the work, and what happens to them over the years: killed, cut off, stopped,
-//! misconfigured, while etcd and the store come and go. Each tick yields one snapshot, and every
-//! snapshot is whole.
+//! Tests of agents that share a schedule and run for a long time.
+//!
+//! The tests kill, disconnect, stop and misconfigure agents, and make etcd and the storage backend
+//! fail and recover. Each scheduled run must produce one snapshot, and every snapshot must be
+//! intact.
 
 mod back_off;
 mod clock;

@@ -1,4 +1,4 @@
-//! etcd is overloaded in the middle of a capture, and the capture pauses.
+//! Tests that a running snapshot pauses while etcd is overloaded.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,29 +15,32 @@ use serde_json::json;
 mod timing {
     use super::*;
 
-    /// Goal: the stream pauses while the cluster cannot answer reads, and the snapshot is finished
-    /// when it can. Method: the two members that the agent is not beside are stopped while its own
-    /// one streams; without them no linearizable read is answered. The metrics cannot be read, so
-    /// that such reads are what counts.
+    /// The snapshot stream pauses while the cluster cannot serve reads, and completes afterwards.
+    ///
+    /// While the agent's member streams the snapshot, the test stops the other two members, so
+    /// linearizable reads get no response. The metrics URL is unreachable, which makes the agent
+    /// rely on the latency of those reads.
     #[test]
     #[ignore = "extended: slow"]
-    fn a_capture_gives_way_while_etcd_does_not_answer_and_is_finished_afterwards() {
-        let place = Backup::new();
-        let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
+    fn snapshot_pauses_while_etcd_is_unresponsive_and_completes_afterwards() {
+        let backup = Backup::new();
+        let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
         write_bulk(&cluster, 91, 12);
+
         let proxy = Proxy::start(cluster.endpoint().trim_start_matches("http://"), Fault::None);
         let mut agent =
-            Agent::new(&place, "polite", &format!("http://{}", proxy.address), "@yearly");
+            Agent::new(&backup, "polite", &format!("http://{}", proxy.address), "@yearly");
         agent.config["etcd"]["metrics_url"] = format!("http://127.0.0.1:{}", free_port()).into();
         agent.config["capture"] = json!({
             "rate_limit": "2MiB",
             "back_off": {"latency": "500ms", "every": "200ms", "max_pause": "3s"},
         });
         agent.write();
-        agent.start(&place);
+        agent.start(&backup);
+
         agent.says(wording("log.snapshot-started"));
-        let begun = proxy.moved();
-        until("the stream flows", || proxy.moved() > begun + (3 << 20), || agent.said());
+        let bytes_at_start = proxy.moved();
+        until("the stream flows", || proxy.moved() > bytes_at_start + (3 << 20), || agent.said());
         assert!(
             !agent.said().contains(wording("save.yields-to-etcd")),
             "without a reason: {}",
@@ -48,16 +51,20 @@ mod timing {
             cluster.signal_member(member, "STOP");
         }
         agent.says(wording("save.yields-to-etcd"));
-        let moved = proxy.moved();
+        let bytes_before_pause = proxy.moved();
         std::thread::sleep(Duration::from_secs(1));
-        let meanwhile = proxy.moved() - moved;
+        let bytes_during_pause = proxy.moved() - bytes_before_pause;
         for member in [1, 2] {
             cluster.signal_member(member, "CONT");
         }
-        assert!(meanwhile < 512 << 10, "{meanwhile} bytes were taken in a second of a pause");
-        assert_eq!(place.ids().len(), 0, "{}", agent.said());
-        until("it is finished", || !place.ids().is_empty(), || agent.said());
+
+        assert!(
+            bytes_during_pause < 512 << 10,
+            "{bytes_during_pause} bytes were taken in a second of a pause"
+        );
+        assert_eq!(backup.ids().len(), 0, "{}", agent.said());
+        until("it is finished", || !backup.ids().is_empty(), || agent.said());
         assert!(!agent.said().contains(wording("log.snapshot-failed")), "{}", agent.said());
-        place.run(&["verify", "latest", "--level", "content"]).ok();
+        backup.run(&["verify", "latest", "--level", "content"]).ok();
     }
 }

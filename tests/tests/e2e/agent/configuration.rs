@@ -1,5 +1,5 @@
-//! Configuration: checked, reloaded, refused; keys and certificates that change under a running
-//! agent.
+//! Tests of checking, reloading and rejecting an agent's configuration, and of rotating keys and
+//! certificates while the agent runs.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,44 +14,51 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use hyper::{Method, StatusCode};
 
-fn one(place: &mut Backup) -> Cluster {
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+/// Starts a single-member cluster with one key and points the commands of `backup` at it.
+fn start_cluster(backup: &mut Backup) -> Cluster {
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     cluster
 }
 
 #[test]
-fn a_broken_configuration_is_refused_with_64_and_the_nearest_name() {
-    let place = Backup::without_repository();
-    let file = place.path("broken.yaml");
+fn invalid_configuration_exits_with_64_and_suggests_the_closest_key() {
+    let backup = Backup::without_repository();
+    let file = backup.path("broken.yaml");
     let text = "repository: {url: 's3://b/x', recipient: []}\n\
                 schedules: [{name: x, cron: '61 * * * *'}]\n";
     std::fs::write(&file, text).unwrap();
-    let said = place.run(&["agent", "--config", &file]).ends_with(64);
-    said.saying("repository.recipient")
+    let output = backup.run(&["agent", "--config", &file]).ends_with(64);
+    output
+        .saying("repository.recipient")
         .saying(&wording_with("config.unknown-key", &[&"recipients"]));
-    place.run(&["config", "check", "--config", &file]).ends_with(64);
+    backup.run(&["config", "check", "--config", &file]).ends_with(64);
+
     std::fs::write(
         &file,
         "repository: {url: 's3://b/x'}\nschedules: [{name: x, cron: '61 * * * *'}]\n",
     )
     .unwrap();
-    let said = place.run(&["config", "check", "--config", &file]).ends_with(64);
-    assert!(said.stdout_text().contains("schedules[0].cron"), "{}", said.stdout_text());
-    place
-        .run(&["agent", "--config", &place.path("nowhere.yaml")])
+    let output = backup.run(&["config", "check", "--config", &file]).ends_with(64);
+    assert!(output.stdout_text().contains("schedules[0].cron"), "{}", output.stdout_text());
+
+    backup
+        .run(&["agent", "--config", &backup.path("nowhere.yaml")])
         .ends_with(64)
         .saying("nowhere.yaml");
-    place.run(&["agent"]).ends_with(64).saying("etcdr config example");
+    backup.run(&["agent"]).ends_with(64).saying("etcdr config example");
 }
 
+/// The agent rejects flags for settings that must come from its configuration file, and ignores the
+/// corresponding environment variables.
 #[test]
 fn an_agent_refuses_flags_that_only_its_file_can_say_and_ignores_the_environment() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let file = place.path("agent.yaml");
-    let here = ["agent", "--config", &file];
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let file = backup.path("agent.yaml");
+    let agent_args = ["agent", "--config", &file];
+
     for (flag, value, key) in [
         ("--repository", "file:///elsewhere", "repository.url"),
         ("--cluster", "other", "cluster"),
@@ -59,32 +66,38 @@ fn an_agent_refuses_flags_that_only_its_file_can_say_and_ignores_the_environment
         ("--public-key", "/x", "repository.public_key"),
         ("--store-cacert", "/x", "repository.cacert"),
     ] {
-        for args in [[&[flag, value][..], &here].concat(), [&here[..], &[flag, value]].concat()] {
-            let said = place.run(&args).ends_with(64);
-            said.saying(&wording_with("agent.flag-not-accepted", &[&flag]))
+        for args in
+            [[&[flag, value][..], &agent_args].concat(), [&agent_args[..], &[flag, value]].concat()]
+        {
+            let output = backup.run(&args).ends_with(64);
+            output
+                .saying(&wording_with("agent.flag-not-accepted", &[&flag]))
                 .saying(&format!("`{key}`"));
         }
     }
-    let mut agent = Agent::new(&place, "file", cluster.endpoint(), "@yearly");
+
+    let mut agent = Agent::new(&backup, "file", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "overdue".into();
     agent.write();
-    let elsewhere = Backup::new();
-    let mut command = place.command(&["agent", "--config", &agent.file().display().to_string()]);
-    command.env("ETCDR_REPOSITORY", &elsewhere.repository).env("ETCDR_CLUSTER", "other");
-    let log = PathBuf::from(place.path("agent-with-environment.log"));
+    let other_backup = Backup::new();
+    let mut command = backup.command(&["agent", "--config", &agent.file().display().to_string()]);
+    command.env("ETCDR_REPOSITORY", &other_backup.repository).env("ETCDR_CLUSTER", "other");
+    let log = PathBuf::from(backup.path("agent-with-environment.log"));
     let mut running = Running::start(&mut command, &log);
-    until("it saves where its file says", || place.ids().len() == 1, || running.log());
-    assert!(elsewhere.ids().is_empty());
+
+    until("it saves where its file says", || backup.ids().len() == 1, || running.log());
+    assert!(other_backup.ids().is_empty());
     running.kill();
 }
 
 #[test]
-fn the_example_is_valid_and_shows_every_key() {
-    let place = Backup::without_repository();
-    let example = place.run(&["config", "example"]).ok().stdout_text();
-    let file = place.path("example.yaml");
+fn example_configuration_is_valid_and_shows_every_key() {
+    let backup = Backup::without_repository();
+
+    let example = backup.run(&["config", "example"]).ok().stdout_text();
+    let file = backup.path("example.yaml");
     std::fs::write(&file, &example).unwrap();
-    place.run(&["config", "check", "--offline", "--config", &file]).ok();
+    backup.run(&["config", "check", "--offline", "--config", &file]).ok();
     for key in ["takeover", "keep_within", "rate_limit", "target_age", "on_shutdown", "defragment"]
     {
         assert!(example.contains(key), "{key} is not in\n{example}");
@@ -92,18 +105,19 @@ fn the_example_is_valid_and_shows_every_key() {
 }
 
 #[test]
-fn config_check_tries_everything_and_tells_what_fails() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "check", cluster.endpoint(), "@hourly");
-    agent.config["restore"] = serde_json::json!({"identities": [place.path("keys/identity.txt")]});
-    agent.config["repository"]["signing_key"] = place.path("keys/signing.key").into();
-    agent.config["repository"]["public_key"] = place.path("keys/signing.pub").into();
+fn config_check_runs_all_checks_and_reports_failures() {
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "check", cluster.endpoint(), "@hourly");
+    agent.config["restore"] = serde_json::json!({"identities": [backup.path("keys/identity.txt")]});
+    agent.config["repository"]["signing_key"] = backup.path("keys/signing.key").into();
+    agent.config["repository"]["public_key"] = backup.path("keys/signing.pub").into();
     agent.write();
+
     let file = agent.file().display().to_string();
-    let report = place.json(&["config", "check", "--config", &file]);
+    let report = backup.json(&["config", "check", "--config", &file]);
     assert_eq!(report["ok"], true, "{report}");
-    let find = |report: &serde_json::Value, name: &str| {
+    let find_check = |report: &serde_json::Value, name: &str| {
         let checks = report["checks"].as_array().unwrap().clone();
         checks
             .into_iter()
@@ -119,46 +133,52 @@ fn config_check_tries_everything_and_tells_what_fails() {
         "keys.signing",
         "restore.identity",
     ] {
-        assert_eq!(find(&report, name)["result"], "passed", "{report}");
+        assert_eq!(find_check(&report, name)["result"], "passed", "{report}");
     }
-    // Another identity, another signing key, an etcd and a second repository that are not there.
-    place.run(&["keygen", "--dir", &place.path("other")]).ok();
-    agent.config["restore"]["identities"][0] = place.path("other/identity.txt").into();
-    agent.config["repository"]["public_key"] = place.path("other/signing.pub").into();
+
+    // Configure the wrong decryption key and public key, an unreachable etcd, and a replica that
+    // does not exist.
+    backup.run(&["keygen", "--dir", &backup.path("other")]).ok();
+    agent.config["restore"]["identities"][0] = backup.path("other/identity.txt").into();
+    agent.config["repository"]["public_key"] = backup.path("other/signing.pub").into();
     agent.config["etcd"]["endpoint"] =
         format!("http://127.0.0.1:{}", etcdr_tests::etcd::free_port()).into();
-    let nowhere = format!("file://{}", place.path("nowhere"));
-    agent.config["repositories"] = serde_json::json!([{"name": "second", "url": nowhere}]);
+    let missing_url = format!("file://{}", backup.path("nowhere"));
+    agent.config["repositories"] = serde_json::json!([{"name": "second", "url": missing_url}]);
     agent.write();
-    let said = place.run(&["config", "check", "--config", &file, "--output", "json"]).ends_with(1);
-    let report = said.json();
+
+    let output =
+        backup.run(&["config", "check", "--config", &file, "--output", "json"]).ends_with(1);
+    let report = output.json();
     for name in ["etcd.connect", "keys.signing", "restore.identity", "copies.second"] {
-        assert_eq!(find(&report, name)["result"], "failed", "{report}");
-        assert!(find(&report, name)["next"].as_str().is_some_and(|next| !next.is_empty()));
+        assert_eq!(find_check(&report, name)["result"], "failed", "{report}");
+        assert!(find_check(&report, name)["next"].as_str().is_some_and(|next| !next.is_empty()));
     }
 }
 
-/// Credentials that only save are right for an agent that does not prune, and wrong for one that
-/// does.
+/// Credentials without permission to delete pass the check unless the agent is configured to prune.
 #[test]
-fn config_check_needs_the_right_to_delete_only_where_it_prunes() {
+fn config_check_requires_delete_permission_only_if_the_agent_prunes() {
     let rule: Rule = Arc::new(|method: &Method, path: &str| {
-        let many = *method == Method::POST && path.trim_end_matches('/') == "/backups";
-        (*method == Method::DELETE || many).then_some(StatusCode::FORBIDDEN)
+        let is_bulk_delete = *method == Method::POST && path.trim_end_matches('/') == "/backups";
+        (*method == Method::DELETE || is_bulk_delete).then_some(StatusCode::FORBIDDEN)
     });
     let s3 = S3::start_with(rule, None);
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "check", cluster.endpoint(), "@hourly");
-    for (prune, result, code) in [("", "passed", 0), ("@daily", "failed", 1)] {
-        if !prune.is_empty() {
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "check", cluster.endpoint(), "@hourly");
+
+    for (prune_cron, result, code) in [("", "passed", 0), ("@daily", "failed", 1)] {
+        if !prune_cron.is_empty() {
             agent.config["retention"] = serde_json::json!({"keep_last": 7});
-            agent.config["prune"] = serde_json::json!({"cron": prune});
+            agent.config["prune"] = serde_json::json!({"cron": prune_cron});
         }
         agent.write();
         let file = agent.file().display().to_string();
-        let said = place.run(&["config", "check", "--config", &file, "-o", "json"]).ends_with(code);
-        let report = said.json();
+
+        let output =
+            backup.run(&["config", "check", "--config", &file, "-o", "json"]).ends_with(code);
+        let report = output.json();
         let checks = report["checks"].as_array().unwrap();
         let delete = checks.iter().find(|check| check["name"] == "store.delete");
         assert_eq!(delete.map(|check| &check["result"]), Some(&result.into()), "{report}");
@@ -167,65 +187,75 @@ fn config_check_needs_the_right_to_delete_only_where_it_prunes() {
 }
 
 #[test]
-fn the_command_line_uses_the_same_file() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "cli", cluster.endpoint(), "@hourly");
+fn commands_read_the_agent_configuration_file() {
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "cli", cluster.endpoint(), "@hourly");
     agent.config["retention"] = serde_json::json!({"keep_last": 7});
-    agent.config["repository"]["signing_key"] = place.path("keys/signing.key").into();
+    agent.config["repository"]["signing_key"] = backup.path("keys/signing.key").into();
     agent.write();
     let file = agent.file().display().to_string();
-    place.unset("ETCDR_REPOSITORY");
-    place.unset("ETCDCTL_ENDPOINTS");
-    place.run(&["--config", &file, "snapshot", "save"]).ok();
-    // The default path.
-    std::fs::copy(agent.file(), place.path("etcdr.yaml")).unwrap();
-    let listed = place.run(&["snapshot", "list", "--output", "json"]).ok().json();
-    assert_eq!(listed["snapshots"].as_array().unwrap().len(), 1);
-    let signed = place.objects().into_iter().filter(|key| key.ends_with(".minisig"));
-    assert_eq!(signed.count(), 1, "the signing key of the file was used");
-    let plan = place.run(&["prune", "--dry-run", "--output", "json"]).ok().json();
+
+    backup.unset("ETCDR_REPOSITORY");
+    backup.unset("ETCDCTL_ENDPOINTS");
+    backup.run(&["--config", &file, "snapshot", "save"]).ok();
+
+    // Without `--config`, commands read `etcdr.yaml` in the working directory.
+    std::fs::copy(agent.file(), backup.path("etcdr.yaml")).unwrap();
+    let listing = backup.run(&["snapshot", "list", "--output", "json"]).ok().json();
+    assert_eq!(listing["snapshots"].as_array().unwrap().len(), 1);
+    let signatures = backup.objects().into_iter().filter(|key| key.ends_with(".minisig"));
+    assert_eq!(signatures.count(), 1, "the signing key of the file was used");
+
+    let plan = backup.run(&["prune", "--dry-run", "--output", "json"]).ok().json();
     assert_eq!(plan["policy"]["keep_last"], 7, "{plan}");
     let plan =
-        place.run(&["prune", "--dry-run", "--keep-daily", "2", "--output", "json"]).ok().json();
+        backup.run(&["prune", "--dry-run", "--keep-daily", "2", "--output", "json"]).ok().json();
     assert!(plan["policy"]["keep_last"].is_null(), "{plan}");
-    place
+
+    backup
         .run(&["--config", "/dev/null", "snapshot", "list"])
         .ends_with(2)
         .saying(wording("config.no-repository"));
 }
 
+/// The agent applies a valid configuration on reload, and keeps the previous configuration if the
+/// new one is invalid.
 #[test]
 fn a_reload_is_taken_and_a_broken_one_leaves_the_old_one() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "reload", cluster.endpoint(), "@yearly");
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "reload", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     agent.says(wording("log.starting"));
+
     std::fs::write(agent.file(), "schedules: [{crom: x}]").unwrap();
     agent.process().signal("HUP");
     agent.says(&wording_with("config.unknown-key", &[&"cron"]));
     assert!(agent.process().alive());
+
     agent.config["schedules"][0]["cron"] = "@every 1s".into();
     agent.write();
     agent.process().signal("HUP");
-    until("the new schedule is followed", || place.ids().len() >= 2, || agent.said());
-    // A change of the file is enough.
+    until("the new schedule is followed", || backup.ids().len() >= 2, || agent.said());
+
+    // The agent also reloads a changed file without a signal.
     agent.config["schedules"] = serde_json::json!([]);
     agent.write();
-    let again = wording("log.config-reloaded");
-    until("it is seen", || agent.said().matches(again).count() >= 2, || agent.said());
+    let reloaded_message = wording("log.config-reloaded");
+    until("it is seen", || agent.said().matches(reloaded_message).count() >= 2, || agent.said());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn certificates_that_are_rotated_are_followed() {
-    let mut place = Backup::new();
-    let (old, new) = (Certs::new(), Certs::new());
-    let files = place.path("pki");
-    std::fs::create_dir(&files).unwrap();
+fn agent_picks_up_rotated_certificates() {
+    let mut backup = Backup::new();
+    let old_certs = Certs::new();
+    let new_certs = Certs::new();
+    let pki_dir = backup.path("pki");
+    std::fs::create_dir(&pki_dir).unwrap();
     let install = |certs: &Certs| {
         for (from, to) in [
             (&certs.ca, "ca.pem"),
@@ -234,30 +264,34 @@ fn certificates_that_are_rotated_are_followed() {
             (&certs.client.cert, "client.pem"),
             (&certs.client.key, "client.key"),
         ] {
-            std::fs::copy(from, format!("{files}/{to}")).unwrap();
+            std::fs::copy(from, format!("{pki_dir}/{to}")).unwrap();
         }
     };
-    install(&old);
-    let dir = PathBuf::from(place.path("live"));
-    let boot =
+    install(&old_certs);
+
+    let dir = PathBuf::from(backup.path("live"));
+    let start_tls_cluster =
         |certs: &Certs| Cluster::new_with(versions::newest(), 1, &dir, Extra::mutual_tls(certs));
-    let mut cluster = boot(&old);
-    let mut agent = Agent::new(&place, "tls", cluster.endpoint(), "@every 2s");
+    let mut cluster = start_tls_cluster(&old_certs);
+
+    let mut agent = Agent::new(&backup, "tls", cluster.endpoint(), "@every 2s");
     for (key, file) in [("cacert", "ca.pem"), ("cert", "client.pem"), ("key", "client.key")] {
-        agent.config["etcd"][key] = format!("{files}/{file}").into();
+        agent.config["etcd"][key] = format!("{pki_dir}/{file}").into();
     }
     agent.write();
-    agent.start(&place);
-    until("a snapshot with the old certificates", || !place.ids().is_empty(), || agent.said());
+    agent.start(&backup);
+    until("a snapshot with the old certificates", || !backup.ids().is_empty(), || agent.said());
+
     cluster.kill();
     drop(cluster);
-    install(&new);
-    let cluster = boot(&new);
-    // The port is another one: the configuration follows, the process stays.
+    install(&new_certs);
+    let cluster = start_tls_cluster(&new_certs);
+
+    // The new cluster has a different port. Update the configuration without restarting the agent.
     agent.config["etcd"]["endpoint"] = cluster.endpoint().into();
     agent.write();
-    let before = place.ids().len();
-    until("one with the new", || place.ids().len() > before, || agent.said());
+    let count_before = backup.ids().len();
+    until("one with the new", || backup.ids().len() > count_before, || agent.said());
     assert!(agent.process().alive());
-    place.set("unused", "");
+    backup.set("unused", "");
 }

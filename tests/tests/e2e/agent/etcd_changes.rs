@@ -1,4 +1,4 @@
-//! etcd restarts, changes its leader, loses and gets members, while agents work.
+//! Tests of running agents while etcd restarts, changes its leader, and loses or gains members.
 
 use std::path::PathBuf;
 
@@ -12,62 +12,73 @@ use etcdr_tests::workload::write_bulk;
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_member_that_restarts_costs_no_tick_for_good() {
-    let place = Backup::new();
-    let dir = PathBuf::from(place.path("live"));
+fn snapshots_resume_after_a_member_restarts() {
+    let backup = Backup::new();
+    let dir = PathBuf::from(backup.path("live"));
     let mut cluster = Cluster::new(versions::newest(), 1, &dir);
     cluster.ctl(&["put", "/a", "1"]);
-    let mut agent = Agent::new(&place, "one", cluster.endpoint(), "@every 2s");
-    agent.start(&place);
-    until("a snapshot", || !place.ids().is_empty(), || agent.said());
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+    agent.start(&backup);
+    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
+
     cluster.kill();
     agent.says(wording("log.snapshot-failed"));
-    let before = place.ids().len();
+
+    let count_before = backup.ids().len();
     let members = cluster.members.clone();
     drop(cluster);
     let cluster = Cluster::boot(versions::newest(), members, Extra::default());
     agent.config["etcd"]["endpoint"] = cluster.endpoint().into();
     agent.write();
-    until("it continues", || place.ids().len() > before + 1, || agent.said());
+    until("it continues", || backup.ids().len() > count_before + 1, || agent.said());
     assert!(agent.process().alive());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn the_leader_moves_and_the_order_follows() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
+fn agents_avoid_the_new_leader_after_leadership_moves() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 61, 2);
-    place.watch(&cluster);
-    let mut agents = beside_each(&place, &cluster, "@every 2s");
-    agents.iter_mut().for_each(|agent| agent.start(&place));
+    backup.watch(&cluster);
+    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    agents.iter_mut().for_each(|agent| agent.start(&backup));
+
     for _ in 0..3 {
-        let before = place.ids().len();
-        until("a snapshot", || place.ids().len() > before, || agents[0].said());
-        let leader = leader(&cluster);
-        let heir = cluster.endpoints.iter().find(|endpoint| **endpoint != leader).unwrap();
-        let status = cluster.ask_at(heir, &["endpoint", "status"]);
-        let heir = format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
-        cluster.ctl_at(&leader, &["move-leader", &heir]).ok();
-        // A tick may be under way; from the next one on its agent waits for the others.
-        let before = place.ids().len();
-        until("four more", || place.ids().len() >= before + 4, || agents[0].said());
-        assert!(spared(&place, &heir), "{}", agents[0].said());
-        let leads = cluster.ask_at(cluster.endpoint(), &["endpoint", "status"]);
-        assert_eq!(format!("{:x}", leads[0]["Status"]["leader"].as_u64().unwrap()), heir);
+        let count_before = backup.ids().len();
+        until("a snapshot", || backup.ids().len() > count_before, || agents[0].said());
+
+        let leader = leader_endpoint(&cluster);
+        let successor = cluster.endpoints.iter().find(|endpoint| **endpoint != leader).unwrap();
+        let status = cluster.ask_at(successor, &["endpoint", "status"]);
+        let successor_id =
+            format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
+        cluster.ctl_at(&leader, &["move-leader", &successor_id]).ok();
+
+        // A scheduled run may be in progress. From the next run on, the new leader's agent waits
+        // for the other agents.
+        let count_before = backup.ids().len();
+        until("four more", || backup.ids().len() >= count_before + 4, || agents[0].said());
+        assert!(recent_snapshots_avoid_member(&backup, &successor_id), "{}", agents[0].said());
+        let cluster_status = cluster.ask_at(cluster.endpoint(), &["endpoint", "status"]);
+        assert_eq!(
+            format!("{:x}", cluster_status[0]["Status"]["leader"].as_u64().unwrap()),
+            successor_id
+        );
     }
-    assert!(by_tick(&place).values().all(|ids| ids.len() == 1), "{:?}", by_tick(&place));
+
+    assert!(by_tick(&backup).values().all(|ids| ids.len() == 1), "{:?}", by_tick(&backup));
 }
 
-/// Whether the newest three snapshots were taken from other members.
-fn spared(place: &Backup, member: &str) -> bool {
-    place.ids().iter().take(3).all(|id| {
-        let shown = place.json(&["snapshot", "show", id]);
-        shown["manifest"]["source"]["member_id"] != member
+/// Returns `true` if none of the three newest snapshots was taken from the member with this ID.
+fn recent_snapshots_avoid_member(backup: &Backup, member: &str) -> bool {
+    backup.ids().iter().take(3).all(|id| {
+        let details = backup.json(&["snapshot", "show", id]);
+        details["manifest"]["source"]["member_id"] != member
     })
 }
 
-fn leader(cluster: &Cluster) -> String {
+fn leader_endpoint(cluster: &Cluster) -> String {
     let is_leader = |endpoint: &&String| {
         let status = cluster.ask_at(endpoint, &["endpoint", "status"]);
         let status = &status[0]["Status"];
@@ -78,49 +89,66 @@ fn leader(cluster: &Cluster) -> String {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_member_is_removed_and_replaced_and_the_agents_go_on() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
+fn agents_continue_when_a_member_is_removed_and_replaced() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let mut agents = beside_each(&place, &cluster, "@every 2s");
-    agents.iter_mut().for_each(|agent| agent.start(&place));
-    until("a snapshot", || !place.ids().is_empty(), || agents[0].said());
-    let gone = cluster.endpoints[2].clone();
-    let status = cluster.ask_at(&gone, &["endpoint", "status"]);
-    let id = format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
-    // etcd refuses while members have not been connected for some seconds.
-    let remove = || cluster.ctl_at(cluster.endpoint(), &["member", "remove", &id]).code == 0;
-    until("the member is removed", remove, String::new);
-    let before = place.ids().len();
-    until("it continues", || place.ids().len() > before + 2, || agents[0].said());
-    assert_eq!(members_of(&place), 2);
+    backup.watch(&cluster);
+    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    agents.iter_mut().for_each(|agent| agent.start(&backup));
+    until("a snapshot", || !backup.ids().is_empty(), || agents[0].said());
 
-    let client = format!("http://127.0.0.1:{}", free_port());
-    let new = MemberAt::new("m9", PathBuf::from(place.path("live/m9.etcd")));
-    let add = ["member", "add", "m9", "--peer-urls", &new.peer];
-    until("a member is added", || cluster.ctl_at(cluster.endpoint(), &add).code == 0, String::new);
-    let initial = [&cluster.members[..2], std::slice::from_ref(&new)].concat();
+    let removed_endpoint = cluster.endpoints[2].clone();
+    let status = cluster.ask_at(&removed_endpoint, &["endpoint", "status"]);
+    let removed_id = format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
+    // etcd rejects the removal until the members have been connected for a few seconds.
+    let try_remove =
+        || cluster.ctl_at(cluster.endpoint(), &["member", "remove", &removed_id]).code == 0;
+    until("the member is removed", try_remove, String::new);
+    let count_before = backup.ids().len();
+    until("it continues", || backup.ids().len() > count_before + 2, || agents[0].said());
+    assert_eq!(started_members_in_latest_snapshot(&backup), 2);
+
+    let client_url = format!("http://127.0.0.1:{}", free_port());
+    let new_member = MemberAt::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
+    let add_args = ["member", "add", "m9", "--peer-urls", &new_member.peer];
+    until(
+        "a member is added",
+        || cluster.ctl_at(cluster.endpoint(), &add_args).code == 0,
+        String::new,
+    );
+
+    let all_members = [&cluster.members[..2], std::slice::from_ref(&new_member)].concat();
     let mut etcd = process::command(cluster.version.tool("etcd"));
-    let dir = new.data_dir.display().to_string();
+    let dir = new_member.data_dir.display().to_string();
     etcd.args(["--name", "m9", "--data-dir", &dir, "--initial-cluster-state", "existing"]);
-    etcd.args(["--listen-peer-urls", &new.peer, "--initial-advertise-peer-urls", &new.peer]);
-    etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    etcd.args(["--initial-cluster", &initial_cluster(&initial)]);
-    let _etcd = Running::start(&mut etcd, &place.dir().join("m9.log"));
-    let mut newcomer = Agent::new(&place, "a9", &client, "@every 2s");
-    newcomer.start(&place);
-    until("three members are saved", || members_of(&place) == 3, || newcomer.said());
-    newcomer.says(wording("log.schedule-run-by-other-agent"));
-    assert!(by_tick(&place).values().all(|ids| ids.len() == 1));
-    for agent in agents.iter_mut().chain([&mut newcomer]) {
+    etcd.args([
+        "--listen-peer-urls",
+        &new_member.peer,
+        "--initial-advertise-peer-urls",
+        &new_member.peer,
+    ]);
+    etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
+    etcd.args(["--initial-cluster", &initial_cluster(&all_members)]);
+    let _etcd = Running::start(&mut etcd, &backup.dir().join("m9.log"));
+
+    let mut new_agent = Agent::new(&backup, "a9", &client_url, "@every 2s");
+    new_agent.start(&backup);
+    until(
+        "three members are saved",
+        || started_members_in_latest_snapshot(&backup) == 3,
+        || new_agent.said(),
+    );
+    new_agent.says(wording("log.schedule-run-by-other-agent"));
+    assert!(by_tick(&backup).values().all(|ids| ids.len() == 1));
+    for agent in agents.iter_mut().chain([&mut new_agent]) {
         assert!(agent.process().alive(), "{}", agent.said());
     }
 }
 
-fn members_of(place: &Backup) -> usize {
-    let shown = place.json(&["snapshot", "show", "latest"]);
-    let members = shown["manifest"]["members"].as_array().unwrap();
-    // One that was added and has not started yet has no name.
+fn started_members_in_latest_snapshot(backup: &Backup) -> usize {
+    let details = backup.json(&["snapshot", "show", "latest"]);
+    let members = details["manifest"]["members"].as_array().unwrap();
+    // A member that has been added but has not started yet has no name.
     members.iter().filter(|member| member["name"] != "").count()
 }

@@ -1,4 +1,5 @@
-//! What agents do besides snapshots, and how they are watched and asked.
+//! Tests of the agent's maintenance tasks (pruning, compaction and defragmentation), its admin
+//! socket, and its integration with monitoring and systemd.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -18,254 +19,284 @@ use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::write_bulk;
 use serde_json::json;
 
-fn one(place: &mut Backup) -> Cluster {
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+/// Starts a single-member cluster with one key and points the commands of `backup` at it.
+fn start_cluster(backup: &mut Backup) -> Cluster {
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     cluster
 }
 
-/// After a restore, or a long stop, every schedule has missed a tick.
+/// After a restore or a long downtime, every schedule has missed a run.
 #[test]
-fn one_snapshot_serves_all_schedules_that_are_overdue() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "overdue", cluster.endpoint(), "0 0 1 1 *");
-    let one = agent.config["schedules"][0].clone();
-    let overdue = (0..3).map(|hour| {
-        let mut schedule = one.clone();
+fn one_snapshot_satisfies_all_overdue_schedules() {
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "overdue", cluster.endpoint(), "0 0 1 1 *");
+    let template = agent.config["schedules"][0].clone();
+    let overdue_schedules = (0..3).map(|hour| {
+        let mut schedule = template.clone();
         schedule["name"] = format!("overdue{hour}").into();
         schedule["cron"] = format!("0 {hour} 1 1 *").into();
         schedule["on_start"] = "overdue".into();
         schedule
     });
-    agent.config["schedules"] = overdue.collect();
+    agent.config["schedules"] = overdue_schedules.collect();
     agent.write();
-    agent.start(&place);
-    let done = || {
-        let claims = place.objects().into_iter().filter(|key| key.contains("/claims/overdue"));
-        let texts = claims.filter_map(|key| std::fs::read_to_string(place.object(&key)).ok());
+    agent.start(&backup);
+
+    let finished_runs = || {
+        let lock_keys = backup.objects().into_iter().filter(|key| key.contains("/claims/overdue"));
+        let texts = lock_keys.filter_map(|key| std::fs::read_to_string(backup.object(&key)).ok());
         texts.filter(|text| text.contains("\"done\"")).count()
     };
-    until("every schedule has its tick", || done() == 3, || agent.said());
-    assert_eq!(place.ids().len(), 1, "{}", agent.said());
+    until("every schedule has its tick", || finished_runs() == 3, || agent.said());
+    assert_eq!(backup.ids().len(), 1, "{}", agent.said());
 }
 
 #[test]
 fn the_retention_is_carried_out_on_its_schedule() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "prune", cluster.endpoint(), "@every 1s");
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "prune", cluster.endpoint(), "@every 1s");
     agent.config["retention"] = json!({"keep_last": 3});
     agent.config["prune"] = json!({"cron": "@every 2s", "grace": "1s"});
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
+
     agent.says(wording("log.pruned"));
-    let seen = std::cell::Cell::new(0);
+    let saved_count = std::cell::Cell::new(0);
     until(
         "many were taken and few stay",
         || {
-            seen.set(agent.said().matches(wording("log.snapshot-saved")).count());
-            seen.get() >= 10 && place.ids().len() <= 6
+            saved_count.set(agent.said().matches(wording("log.snapshot-saved")).count());
+            saved_count.get() >= 10 && backup.ids().len() <= 6
         },
         || agent.said(),
     );
+
     agent.process().signal("TERM");
     agent.process().wait();
     // The snapshots that remain are complete.
-    for id in place.ids() {
-        // A pruned neighbour is worth a warning.
-        let said = place.run(&["verify", &id, "--level", "content"]);
-        assert!([0, 3].contains(&said.code), "{}", said.stderr);
+    for id in backup.ids() {
+        // A snapshot whose neighbor was pruned may verify with a warning (exit code 3).
+        let output = backup.run(&["verify", &id, "--level", "content"]);
+        assert!([0, 3].contains(&output.code), "{}", output.stderr);
     }
-    let planned = place.json(&["prune", "--dry-run", "--keep-last", "1"]);
-    assert_eq!(planned["dry_run"], true);
+
+    let plan = backup.json(&["prune", "--dry-run", "--keep-last", "1"]);
+    assert_eq!(plan["dry_run"], true);
 }
 
 #[test]
 fn history_is_compacted_on_its_schedule() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
     for n in 0..40 {
         cluster.ctl(&["put", "/a", &n.to_string()]);
     }
-    let mut agent = Agent::new(&place, "compact", cluster.endpoint(), "@hourly");
+
+    let mut agent = Agent::new(&backup, "compact", cluster.endpoint(), "@hourly");
     agent.config["maintenance"]["compact"] = json!({"cron": "@every 1s", "keep_revisions": 10});
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     agent.says(wording("log.compacted"));
-    let current = cluster.revision();
-    let old = format!("--rev={}", current - 20);
-    let said = cluster.ctl_at(cluster.endpoint(), &["get", "/a", &old]);
-    assert!(said.stderr.contains("compacted"), "{}", said.stderr);
-    let kept = format!("--rev={}", current - 5);
-    cluster.ctl(&["get", "/a", &kept]);
+
+    let revision = cluster.revision();
+    let compacted_rev_flag = format!("--rev={}", revision - 20);
+    let output = cluster.ctl_at(cluster.endpoint(), &["get", "/a", &compacted_rev_flag]);
+    assert!(output.stderr.contains("compacted"), "{}", output.stderr);
+
+    let retained_rev_flag = format!("--rev={}", revision - 5);
+    cluster.ctl(&["get", "/a", &retained_rev_flag]);
 }
 
 #[test]
-fn an_agent_is_asked_through_its_socket() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "asked", cluster.endpoint(), "@yearly");
+fn admin_socket_serves_status_save_pause_and_defragment() {
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "asked", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["retention"] = json!({"keep_last": 1});
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     agent.says(wording("log.starting"));
+
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let ask = |args: &[&str]| place.run(&[args, &["--agent", &socket]].concat());
-    until("it answers", || ask(&["status"]).code != 1, || agent.said());
-    let id = ask(&["snapshot", "save"]).ok().stdout_text().trim().to_owned();
-    assert_eq!(place.ids(), std::slice::from_ref(&id));
-    let status = ask(&["status", "--output", "json"]).ok().json();
+    let run_on_agent = |args: &[&str]| backup.run(&[args, &["--agent", &socket]].concat());
+    until("it answers", || run_on_agent(&["status"]).code != 1, || agent.said());
+
+    let id = run_on_agent(&["snapshot", "save"]).ok().stdout_text().trim().to_owned();
+    assert_eq!(backup.ids(), std::slice::from_ref(&id));
+    let status = run_on_agent(&["status", "--output", "json"]).ok().json();
     assert_valid(&status);
     assert_eq!(status["newest"]["id"], id, "{status}");
-    assert_eq!(ask(&["agent", "pause"]).ok().stdout_text().trim(), "often");
-    let status = ask(&["status", "--output", "json"]).json();
+
+    assert_eq!(run_on_agent(&["agent", "pause"]).ok().stdout_text().trim(), "often");
+    let status = run_on_agent(&["status", "--output", "json"]).json();
     assert_eq!(status["schedules"][0]["paused"], true, "{status}");
-    assert_eq!(ask(&["agent", "resume", "often"]).ok().stdout_text().trim(), "often");
-    let said = ask(&["agent", "defragment", "--force"]).ok().stdout_text();
-    assert!(said.contains(wording("defragment.sizes")), "{said}");
+    assert_eq!(run_on_agent(&["agent", "resume", "often"]).ok().stdout_text().trim(), "often");
+
+    let output = run_on_agent(&["agent", "defragment", "--force"]).ok().stdout_text();
+    assert!(output.contains(wording("defragment.sizes")), "{output}");
+
     assert_eq!(agent.get("/livez").0, 200);
     until("it is ready", || agent.get("/readyz").0 == 200, || agent.get("/readyz").1);
     assert!(agent.get("/").1.contains(wording("page.newest-snapshot")));
-    let mode = std::os::unix::fs::PermissionsExt::mode(
-        &std::fs::metadata(socket.trim_start_matches("unix://")).unwrap().permissions(),
-    );
+
+    let metadata = std::fs::metadata(socket.trim_start_matches("unix://")).unwrap();
+    let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions());
     assert_eq!(mode & 0o777, 0o600);
+
     drop(cluster);
     until("it cannot save now", || agent.get("/readyz").0 == 503, || agent.said());
     assert_eq!(agent.get("/livez").0, 200, "etcd is down, the agent is not");
 }
 
-/// Two agents beside two members with some mebibytes; neither takes a snapshot unless it is asked,
-/// and none is started.
-fn two(place: &mut Backup, mebibytes: usize) -> (Cluster, [Agent; 2]) {
-    let cluster = Cluster::new(versions::newest(), 2, &PathBuf::from(place.path("live")));
+/// Starts a two-member cluster with `mebibytes` of data, and configures an agent for each member.
+/// The agents are not started, and take snapshots only on request.
+fn two_members_with_agents(backup: &mut Backup, mebibytes: usize) -> (Cluster, [Agent; 2]) {
+    let cluster = Cluster::new(versions::newest(), 2, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 61, mebibytes);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     let agents = [0, 1].map(|n| {
-        let mut agent = Agent::new(place, &format!("a{n}"), &cluster.endpoints[n], "@yearly");
+        let mut agent = Agent::new(backup, &format!("a{n}"), &cluster.endpoints[n], "@yearly");
         agent.config["schedules"][0]["on_start"] = "wait".into();
         agent
     });
     (cluster, agents)
 }
 
-fn socket(agent: &Agent) -> String {
+fn admin_socket(agent: &Agent) -> String {
     agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned()
 }
 
-/// Starts it and waits until it can be asked.
-fn start(agent: &mut Agent, place: &Backup) {
+/// Starts the agent and waits until its admin socket responds.
+fn start_and_wait(agent: &mut Agent, backup: &Backup) {
     agent.write();
-    agent.start(place);
-    let ask = ["status", "--agent", &socket(agent)];
-    until("it answers", || place.run(&ask).code != 1, || agent.said());
+    agent.start(backup);
+    let status_args = ["status", "--agent", &admin_socket(agent)];
+    until("it answers", || backup.run(&status_args).code != 1, || agent.said());
 }
 
-/// Starts a command; its output is written to a file of that name.
-fn begin(place: &Backup, name: &str, args: &[&str]) -> Running {
-    Running::start(&mut place.command(args), &PathBuf::from(place.path(name)))
+/// Starts an `etcdr` command in the background and writes its output to the file `name`.
+fn spawn_with_log(backup: &Backup, name: &str, args: &[&str]) -> Running {
+    Running::start(&mut backup.command(args), &PathBuf::from(backup.path(name)))
 }
 
-/// Asks for a round, which ends with this code.
-fn defragment(place: &Backup, agent: &Agent, code: i32) -> String {
-    let args = ["agent", "defragment", "--force", "--agent", &socket(agent)];
-    place.run(&args).ends_with(code).stdout_text()
+/// Requests a defragmentation round, asserts that the command exits with `code`, and returns its
+/// stdout.
+fn defragment(backup: &Backup, agent: &Agent, code: i32) -> String {
+    let args = ["agent", "defragment", "--force", "--agent", &admin_socket(agent)];
+    backup.run(&args).ends_with(code).stdout_text()
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn no_agent_defragments_while_another_takes_a_snapshot_unless_that_one_is_dead() {
-    let mut place = Backup::new();
-    let (_cluster, [mut first, mut second]) = two(&mut place, 24);
+fn snapshot_blocks_defragmentation_by_other_agents_until_its_agent_dies() {
+    let mut backup = Backup::new();
+    let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 24);
     first.config["schedules"][0]["on_start"] = "overdue".into();
     first.config["capture"]["rate_limit"] = "1MiB".into();
-    start(&mut first, &place);
+    start_and_wait(&mut first, &backup);
     first.says(wording("log.snapshot-started"));
-    start(&mut second, &place);
-    let said = defragment(&place, &second, 1);
+    start_and_wait(&mut second, &backup);
+
+    let output = defragment(&backup, &second, 1);
     assert!(
-        said.contains(&wording_with("defragment.blocked-by-agent", &[&"a0", &"often"])),
-        "{said}"
+        output.contains(&wording_with("defragment.blocked-by-agent", &[&"a0", &"often"])),
+        "{output}"
     );
     assert!(!second.said().contains(wording("log.defragmented")), "{}", second.said());
     assert!(!first.said().contains(wording("log.snapshot-saved")), "too fast to be a test");
+
     first.kill();
-    // Nobody says that the claim is given up. It counts for one more `takeover`.
-    let began = Instant::now();
-    let said = defragment(&place, &second, 0);
-    assert_eq!(said.matches(wording("defragment.sizes")).count(), 2, "{said}");
-    assert!(began.elapsed() >= Duration::from_secs(3), "{:?}", began.elapsed());
+    // The killed agent does not release its lock, which stays valid for one more takeover period.
+    let start_time = Instant::now();
+    let output = defragment(&backup, &second, 0);
+    assert_eq!(output.matches(wording("defragment.sizes")).count(), 2, "{output}");
+    assert!(start_time.elapsed() >= Duration::from_secs(3), "{:?}", start_time.elapsed());
 }
 
+/// A scheduled defragmentation round is postponed until another agent's snapshot has finished.
 #[test]
 #[ignore = "extended: slow"]
 fn a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later() {
-    let mut place = Backup::new();
-    let (_cluster, [mut first, mut second]) = two(&mut place, 16);
+    let mut backup = Backup::new();
+    let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 16);
     first.config["schedules"][0]["on_start"] = "overdue".into();
     first.config["capture"]["rate_limit"] = "1MiB".into();
     second.config["maintenance"]["defragment"] = json!({
         "cron": "@every 10s", "min_size": "1MiB", "min_fragmentation": 0.0, "pause": "0s",
     });
-    start(&mut first, &place);
+    start_and_wait(&mut first, &backup);
     first.says(wording("log.snapshot-started"));
-    start(&mut second, &place);
+    start_and_wait(&mut second, &backup);
+
     second.says(&wording_with("defragment.blocked-by-agent", &[&"a0", &"often"]));
-    let in_order = || {
-        let defragmented = second.said().contains(wording("log.defragmented"));
-        // Read later, so that it contains what ended before.
-        let taken = first.said().contains(wording("log.snapshot-saved"));
-        assert!(taken || !defragmented, "{}\n{}", first.said(), second.said());
-        defragmented
+    let is_defragmented_after_snapshot = || {
+        let is_defragmented = second.said().contains(wording("log.defragmented"));
+        // Read the first agent's log last, so that it includes any save that preceded the round.
+        let is_saved = first.said().contains(wording("log.snapshot-saved"));
+        assert!(is_saved || !is_defragmented, "{}\n{}", first.said(), second.said());
+        is_defragmented
     };
-    until("it is defragmented", in_order, || second.said());
+    until("it is defragmented", is_defragmented_after_snapshot, || second.said());
 }
 
-fn a_member_that_streams_a_snapshot_to_anybody_is_not_defragmented_on_any_version(
-    version: &EtcdVersion,
-) {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+fn member_is_not_defragmented_while_it_streams_a_snapshot(version: &EtcdVersion) {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 62, 24);
-    place.watch(&cluster);
-    let mut agent = Agent::new(&place, "a0", cluster.endpoint(), "@yearly");
+    backup.watch(&cluster);
+    let mut agent = Agent::new(&backup, "a0", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
-    start(&mut agent, &place);
+    start_and_wait(&mut agent, &backup);
+
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    // A client that begins to read the response and then stops.
+    // Open a snapshot stream and leave it unread.
     let stream = runtime.block_on(async {
         let client = Client::connect(&ConnectOptions::new(cluster.endpoint())).await.unwrap();
         (client.snapshot(Duration::from_secs(60)).await.unwrap(), client)
     });
-    let said = defragment(&place, &agent, 1);
-    assert!(said.contains(wording("defragment.blocked-by-snapshot")), "{} {said}", version.text());
+
+    let output = defragment(&backup, &agent, 1);
+    assert!(
+        output.contains(wording("defragment.blocked-by-snapshot")),
+        "{} {output}",
+        version.text()
+    );
     assert!(!agent.said().contains(wording("log.defragmented")), "{}", agent.said());
+
     drop(stream);
     drop(runtime);
-    let said = defragment(&place, &agent, 0);
-    assert!(said.contains(wording("defragment.sizes")), "{} {said}", version.text());
+    let output = defragment(&backup, &agent, 0);
+    assert!(output.contains(wording("defragment.sizes")), "{} {output}", version.text());
 }
-test_each_version!(a_member_that_streams_a_snapshot_to_anybody_is_not_defragmented_on_any_version);
+test_each_version!(member_is_not_defragmented_while_it_streams_a_snapshot);
 
+/// The agent calls the heartbeat URL after each successful snapshot, and never reveals the URL.
 #[test]
 fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let (asked, answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicU16::new(200)));
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+
+    let request_count = Arc::new(AtomicUsize::new(0));
+    let status_code = Arc::new(AtomicU16::new(200));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn({
-        let (asked, answer) = (Arc::clone(&asked), Arc::clone(&answer));
+        let request_count = Arc::clone(&request_count);
+        let status_code = Arc::clone(&status_code);
         move || {
             for mut client in listener.incoming().flatten() {
-                let mut head = [0; 2048];
-                let read = client.read(&mut head).unwrap_or(0);
-                assert!(String::from_utf8_lossy(&head[..read]).starts_with("GET /ping/hunter2 "));
-                asked.fetch_add(1, Ordering::Relaxed);
-                let code = answer.load(Ordering::Relaxed);
+                let mut request = [0; 2048];
+                let length = client.read(&mut request).unwrap_or(0);
+                assert!(
+                    String::from_utf8_lossy(&request[..length]).starts_with("GET /ping/hunter2 ")
+                );
+                request_count.fetch_add(1, Ordering::Relaxed);
+                let code = status_code.load(Ordering::Relaxed);
                 let _ = write!(
                     client,
                     "HTTP/1.1 {code} x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
@@ -273,14 +304,16 @@ fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
             }
         }
     });
-    let secret = place.path("heartbeat");
-    std::fs::write(&secret, format!("http://{address}/ping/hunter2\n")).unwrap();
-    let mut agent = Agent::new(&place, "beat", cluster.endpoint(), "@every 1s");
-    agent.config["watch"] = json!({"heartbeat_url_file": secret});
+
+    let url_file = backup.path("heartbeat");
+    std::fs::write(&url_file, format!("http://{address}/ping/hunter2\n")).unwrap();
+    let mut agent = Agent::new(&backup, "beat", cluster.endpoint(), "@every 1s");
+    agent.config["watch"] = json!({"heartbeat_url_file": url_file});
     agent.write();
-    agent.start(&place);
-    until("it is notified", || asked.load(Ordering::Relaxed) >= 2, || agent.said());
-    answer.store(500, Ordering::Relaxed);
+    agent.start(&backup);
+    until("it is notified", || request_count.load(Ordering::Relaxed) >= 2, || agent.said());
+
+    status_code.store(500, Ordering::Relaxed);
     agent.says(wording("log.heartbeat-failed"));
     assert!(!agent.said().contains("hunter2"), "{}", agent.said());
     let metrics = agent.get("/metrics").1;
@@ -288,17 +321,19 @@ fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
 }
 
 #[test]
-fn a_refused_reload_is_an_alert() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let mut agent = Agent::new(&place, "alert", cluster.endpoint(), "@hourly");
-    agent.start(&place);
-    until("a snapshot", || !place.ids().is_empty(), || agent.said());
+fn rejected_reload_sets_a_metric_that_has_an_alert_rule() {
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "alert", cluster.endpoint(), "@hourly");
+    agent.start(&backup);
+    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
+
     std::fs::write(agent.file(), "nonsense: true").unwrap();
     agent.process().signal("HUP");
     agent.says(wording("log.config-rejected"));
     let status = agent.status();
     assert!(!status["refused_config"].as_array().unwrap().is_empty(), "{status}");
+
     let metrics = agent.get("/metrics").1;
     let alerts = std::fs::read_to_string(
         std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/prometheus/alerts.yaml"),
@@ -310,34 +345,37 @@ fn a_refused_reload_is_an_alert() {
     assert!(alerts.contains(name), "no alert on {name}");
 }
 
-/// The messages for systemd, received on a socket in place of systemd's own.
+/// The test receives the agent's notifications on its own socket, which stands in for systemd.
 #[test]
-fn systemd_hears_that_the_agent_is_up_alive_and_going() {
-    let mut place = Backup::new();
-    let cluster = one(&mut place);
-    let path = place.path("notify");
-    let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    place.set("NOTIFY_SOCKET", &path);
-    place.set("WATCHDOG_USEC", "2000000");
-    let mut agent = Agent::new(&place, "unit", cluster.endpoint(), "@hourly");
-    agent.start(&place);
-    let hear = |wanted: &str| {
+fn agent_notifies_systemd_of_readiness_liveness_and_shutdown() {
+    let mut backup = Backup::new();
+    let cluster = start_cluster(&mut backup);
+    let path = backup.path("notify");
+    let notify_socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    notify_socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    backup.set("NOTIFY_SOCKET", &path);
+    backup.set("WATCHDOG_USEC", "2000000");
+    let mut agent = Agent::new(&backup, "unit", cluster.endpoint(), "@hourly");
+    agent.start(&backup);
+
+    let wait_for_message = |expected: &str| {
         let mut buffer = [0; 4096];
         for _ in 0..20 {
-            let read =
-                socket.recv(&mut buffer).unwrap_or_else(|error| panic!("no {wanted}: {error}"));
-            if String::from_utf8_lossy(&buffer[..read]).contains(wanted) {
+            let length = notify_socket
+                .recv(&mut buffer)
+                .unwrap_or_else(|error| panic!("no {expected}: {error}"));
+            if String::from_utf8_lossy(&buffer[..length]).contains(expected) {
                 return;
             }
         }
-        panic!("no {wanted}");
+        panic!("no {expected}");
     };
-    hear("READY=1");
-    hear("WATCHDOG=1");
-    hear("WATCHDOG=1");
+
+    wait_for_message("READY=1");
+    wait_for_message("WATCHDOG=1");
+    wait_for_message("WATCHDOG=1");
     agent.process().signal("TERM");
-    hear("STOPPING=1");
+    wait_for_message("STOPPING=1");
     assert_eq!(agent.process().wait(), 0, "{}", agent.said());
 }
 
@@ -346,58 +384,60 @@ mod timing {
 
     #[test]
     #[ignore = "extended: slow"]
-    fn a_snapshot_waits_for_another_agents_round_and_an_agent_that_waits_can_be_stopped() {
-        let mut place = Backup::new();
-        let (_cluster, [mut first, mut second]) = two(&mut place, 2);
+    fn snapshot_waits_for_defragmentation_and_waiting_agent_stops_promptly() {
+        let mut backup = Backup::new();
+        let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 2);
         second.config["maintenance"]["defragment"] = json!({"cron": "@yearly", "pause": "6s"});
-        start(&mut first, &place);
-        start(&mut second, &place);
-        let round = ["agent", "defragment", "--force", "--agent", &socket(&second)];
-        let save = ["snapshot", "save", "--wide", "--agent", &socket(&first)];
-        let defragmented = |agent: &Agent, count: usize| {
-            let so = || agent.said().matches(wording("log.defragmented")).count() == count;
-            until("a member is defragmented", so, || agent.said());
+        start_and_wait(&mut first, &backup);
+        start_and_wait(&mut second, &backup);
+
+        let round_args = ["agent", "defragment", "--force", "--agent", &admin_socket(&second)];
+        let save_args = ["snapshot", "save", "--wide", "--agent", &admin_socket(&first)];
+        let wait_for_defragmented = |agent: &Agent, count: usize| {
+            let has_count = || agent.said().matches(wording("log.defragmented")).count() == count;
+            until("a member is defragmented", has_count, || agent.said());
         };
-        let mut under_way = begin(&place, "round", &round);
-        defragmented(&second, 1);
-        let mut saving = begin(&place, "save", &save);
+
+        let mut round_process = spawn_with_log(&backup, "round", &round_args);
+        wait_for_defragmented(&second, 1);
+        let mut save_process = spawn_with_log(&backup, "save", &save_args);
         first.says(wording("log.snapshot-waits-for-defragmentation"));
-        defragmented(&second, 2);
+        wait_for_defragmented(&second, 2);
         assert_eq!(
-            (under_way.wait(), saving.wait()),
+            (round_process.wait(), save_process.wait()),
             (0, 0),
             "{} {}",
-            under_way.log(),
-            saving.log()
+            round_process.log(),
+            save_process.log()
         );
-        // Lines begin with their time: the round was over first.
-        let last = |agent: &Agent, what: &str| {
-            let said = agent.said();
-            said.lines().rfind(|line| line.contains(what)).unwrap().to_owned()
-        };
-        let (taken, over) = (
-            last(&first, wording("log.snapshot-started")),
-            last(&second, wording("log.defragmented")),
-        );
-        assert!(taken > over, "{taken}\n{over}");
-        assert!(
-            saving.log().contains(wording("save.waiting-for-defragmentation")),
-            "{}",
-            saving.log()
-        );
-        assert_eq!(place.ids().len(), 1);
 
-        let mut under_way = begin(&place, "round", &round);
-        defragmented(&second, 3);
-        let _given_up = begin(&place, "given-up", &save);
-        let waits =
+        // Log lines start with a timestamp, so comparing them shows that the round finished first.
+        let last_log_line = |agent: &Agent, message: &str| {
+            let log = agent.said();
+            log.lines().rfind(|line| line.contains(message)).unwrap().to_owned()
+        };
+        let snapshot_started = last_log_line(&first, wording("log.snapshot-started"));
+        let round_finished = last_log_line(&second, wording("log.defragmented"));
+        assert!(snapshot_started > round_finished, "{snapshot_started}\n{round_finished}");
+        assert!(
+            save_process.log().contains(wording("save.waiting-for-defragmentation")),
+            "{}",
+            save_process.log()
+        );
+        assert_eq!(backup.ids().len(), 1);
+
+        let mut round_process = spawn_with_log(&backup, "round", &round_args);
+        wait_for_defragmented(&second, 3);
+        let _abandoned_save = spawn_with_log(&backup, "given-up", &save_args);
+        let is_waiting =
             || first.said().matches(wording("log.snapshot-waits-for-defragmentation")).count() == 2;
-        until("it waits", waits, || first.said());
+        until("it waits", is_waiting, || first.said());
+
         first.process().signal("TERM");
-        let began = Instant::now();
+        let start_time = Instant::now();
         assert_eq!(first.process().wait(), 0, "{}", first.said());
-        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-        assert!(under_way.alive(), "{}", under_way.log());
-        assert_eq!(place.ids().len(), 1);
+        assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
+        assert!(round_process.alive(), "{}", round_process.log());
+        assert_eq!(backup.ids().len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! A pause that holds for all agents.
+//! Tests of `etcdr agent pause --all`, which pauses a schedule on all agents.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,150 +14,160 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use hyper::{Method, StatusCode};
 
-fn ask(place: &Backup, agent: &Agent, words: &str) -> Said {
+/// Runs a space-separated `etcdr` command line against the admin socket of `agent`.
+fn run_on_agent(backup: &Backup, agent: &Agent, command_line: &str) -> Said {
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap();
-    let words: Vec<_> = words.split(' ').chain(["--agent", socket]).collect();
-    place.run(&words)
+    let args: Vec<_> = command_line.split(' ').chain(["--agent", socket]).collect();
+    backup.run(&args)
 }
 
-fn answers(place: &Backup, agent: &Agent) {
-    until("it answers", || ask(place, agent, "status").code != 1, || agent.said());
+fn wait_until_responding(backup: &Backup, agent: &Agent) {
+    until("it answers", || run_on_agent(backup, agent, "status").code != 1, || agent.said());
 }
 
-fn is_paused(place: &Backup, agent: &Agent) -> bool {
-    let status = ask(place, agent, "status -o json").json();
+fn is_paused(backup: &Backup, agent: &Agent) -> bool {
+    let status = run_on_agent(backup, agent, "status -o json").json();
     status["schedules"][0]["paused_for_all"]["by"].is_string()
 }
 
-/// Waits until an agent knows that it is paused, and has nothing under way.
-fn rests(place: &Backup, agent: &Agent) {
-    let rests = || {
-        let status = ask(place, agent, "status -o json").json();
-        is_paused(place, agent) && status["capture"].is_null()
+/// Waits until the agent reports the pause and has no snapshot in progress.
+fn wait_until_paused_and_idle(backup: &Backup, agent: &Agent) {
+    let is_paused_and_idle = || {
+        let status = run_on_agent(backup, agent, "status -o json").json();
+        is_paused(backup, agent) && status["capture"].is_null()
     };
-    until(&format!("{} rests", agent.name), rests, || agent.said());
+    until(&format!("{} rests", agent.name), is_paused_and_idle, || agent.said());
 }
 
-/// The newest tick that anybody contended for.
-fn newest_tick(place: &Backup) -> Option<String> {
-    let objects = place.objects();
+/// Returns the latest scheduled run for which any agent created a lock.
+fn latest_contended_run(backup: &Backup) -> Option<String> {
+    let objects = backup.objects();
     let ticks =
         objects.iter().filter_map(|key| key.split_once("/claims/often.")?.1.split('/').nth(1));
     ticks.max().map(str::to_owned)
 }
 
-fn captures(agent: &Agent) -> usize {
+fn snapshots_started(agent: &Agent) -> usize {
     agent.said().matches(wording("log.snapshot-started")).count()
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_pause_for_all_holds_for_every_agent_and_every_start_until_it_is_resumed() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
+fn pause_all_applies_to_every_agent_and_survives_restarts_until_resumed() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let mut agents = beside_each(&place, &cluster, "@every 2s");
+    backup.watch(&cluster);
+    let mut agents = beside_each(&backup, &cluster, "@every 2s");
     agents.truncate(2);
-    agents.iter_mut().for_each(|agent| agent.start(&place));
-    agents.iter().for_each(|agent| answers(&place, agent));
-    until("they save", || place.ids().len() >= 2, || agents[0].said());
+    agents.iter_mut().for_each(|agent| agent.start(&backup));
+    agents.iter().for_each(|agent| wait_until_responding(&backup, agent));
+    until("they save", || backup.ids().len() >= 2, || agents[0].said());
 
-    ask(&place, &agents[0], "agent pause nosuch --all")
+    run_on_agent(&backup, &agents[0], "agent pause nosuch --all")
         .ends_with(1)
         .saying(&wording_with("agent.unknown-schedule", &[&"nosuch"]));
-    let said = ask(&place, &agents[0], "agent pause --all").ok();
-    assert_eq!(said.stdout_text().trim(), "often");
-    said.saying(wording("pause.all-agents"));
-    agents.iter().for_each(|agent| rests(&place, agent));
+    let output = run_on_agent(&backup, &agents[0], "agent pause --all").ok();
+    assert_eq!(output.stdout_text().trim(), "often");
+    output.saying(wording("pause.all-agents"));
+    agents.iter().for_each(|agent| wait_until_paused_and_idle(&backup, agent));
     agents.iter().for_each(|agent| agent.says(wording("log.paused-for-all")));
 
-    // Who was asked is shown by the one that was not.
-    let said = ask(&place, &agents[1], "status").ends_with(3).stdout_text();
+    // The second agent shows which agent received the pause request.
+    let text = run_on_agent(&backup, &agents[1], "status").ends_with(3).stdout_text();
     assert!(
-        said.contains(wording("status.paused-for-all"))
-            && said.contains(&wording_with("status.paused-by", &[&"a0"])),
-        "{said}"
+        text.contains(wording("status.paused-for-all"))
+            && text.contains(&wording_with("status.paused-by", &[&"a0"])),
+        "{text}"
     );
-    assert_valid(&ask(&place, &agents[1], "status -o json").json());
+    assert_valid(&run_on_agent(&backup, &agents[1], "status -o json").json());
     let metrics = agents[1].get("/metrics").1;
     assert!(metrics.contains("etcdr_schedule_paused{schedule=\"often\"} 1"), "{metrics}");
     assert!(agents[1].get("/").1.contains(wording("page.paused-for-all")));
-    ask(&place, &agents[1], "agent pause often --all")
+
+    run_on_agent(&backup, &agents[1], "agent pause often --all")
         .ends_with(3)
         .saying(wording("pause.already-paused-for-all"));
-    let said = ask(&place, &agents[1], "agent resume often").ends_with(3);
-    said.saying(&wording_with(
+    let output = run_on_agent(&backup, &agents[1], "agent resume often").ends_with(3);
+    output.saying(&wording_with(
         "resume.still-paused-for-all",
         &[&"often", &"etcdr agent resume --all"],
     ));
 
-    // One that starts later rests too, and a sweep leaves the pause.
-    let (before, taken) =
-        (agents[1].said().matches(wording("log.paused-for-all")).count(), captures(&agents[1]));
-    agents[1].start(&place);
-    answers(&place, &agents[1]);
-    rests(&place, &agents[1]);
-    let again = || agents[1].said().matches(wording("log.paused-for-all")).count() > before;
-    until("it says so again", again, || agents[1].said());
-    let prune = ["prune", "--keep-last", "100", "--grace", "0s"];
-    assert!([0, 3].contains(&place.run(&prune).code));
-    assert_eq!(captures(&agents[1]), taken, "{}", agents[1].said());
-    // Two ticks pass, and nobody contends for them.
-    let (taken, tick) = (place.ids(), newest_tick(&place));
-    std::thread::sleep(Duration::from_secs(5));
-    assert_eq!(place.ids(), taken, "{}", agents.iter().map(Agent::said).collect::<String>());
-    assert_eq!(newest_tick(&place), tick);
-    assert!(agents.iter().all(|agent| is_paused(&place, agent)));
+    // A restarted agent is paused too, and garbage collection does not remove the pause.
+    let count_before = agents[1].said().matches(wording("log.paused-for-all")).count();
+    let started_before = snapshots_started(&agents[1]);
+    agents[1].start(&backup);
+    wait_until_responding(&backup, &agents[1]);
+    wait_until_paused_and_idle(&backup, &agents[1]);
+    let has_logged_again =
+        || agents[1].said().matches(wording("log.paused-for-all")).count() > count_before;
+    until("it says so again", has_logged_again, || agents[1].said());
+    let prune_args = ["prune", "--keep-last", "100", "--grace", "0s"];
+    assert!([0, 3].contains(&backup.run(&prune_args).code));
+    assert_eq!(snapshots_started(&agents[1]), started_before, "{}", agents[1].said());
 
-    let said = ask(&place, &agents[1], "agent resume --all").ok();
-    assert_eq!(said.stdout_text().trim(), "often");
-    ask(&place, &agents[1], "agent resume --all")
+    // Two scheduled runs pass, and no agent tries to lock them.
+    let ids_before = backup.ids();
+    let run_before = latest_contended_run(&backup);
+    std::thread::sleep(Duration::from_secs(5));
+    assert_eq!(backup.ids(), ids_before, "{}", agents.iter().map(Agent::said).collect::<String>());
+    assert_eq!(latest_contended_run(&backup), run_before);
+    assert!(agents.iter().all(|agent| is_paused(&backup, agent)));
+
+    let output = run_on_agent(&backup, &agents[1], "agent resume --all").ok();
+    assert_eq!(output.stdout_text().trim(), "often");
+    run_on_agent(&backup, &agents[1], "agent resume --all")
         .ends_with(3)
         .saying(wording("resume.not-paused-for-all"));
-    until("they save again", || place.ids().len() > taken.len() + 1, || agents[0].said());
-    let both = || agents.iter().all(|agent| !is_paused(&place, agent));
-    until("both contend again", both, || agents[0].said());
+    until("they save again", || backup.ids().len() > ids_before.len() + 1, || agents[0].said());
+    let are_all_resumed = || agents.iter().all(|agent| !is_paused(&backup, agent));
+    until("both contend again", are_all_resumed, || agents[0].said());
     agents[0].says(wording("log.resumed-for-all"));
-    // Also the one that is left alone.
+
+    // The agent that did not receive the resume request also takes snapshots on its own.
     agents[1].kill();
-    let before = place.ids().len();
-    until("the other saves", || place.ids().len() > before, || agents[0].said());
+    let count_before = backup.ids().len();
+    until("the other saves", || backup.ids().len() > count_before, || agents[0].said());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_pause_that_cannot_be_read_stops_no_backup() {
-    let refuses = Arc::new(AtomicBool::new(false));
+fn unreadable_pause_record_does_not_stop_backups() {
+    let denies_reads = Arc::new(AtomicBool::new(false));
     let rule: Rule = {
-        let refuses = Arc::clone(&refuses);
+        let denies_reads = Arc::clone(&denies_reads);
         Arc::new(move |method: &Method, path: &str| {
-            let pause = path.contains("_pause.") && method == Method::GET;
-            (pause && refuses.load(Ordering::Relaxed)).then_some(StatusCode::FORBIDDEN)
+            let is_pause_read = path.contains("_pause.") && method == Method::GET;
+            (is_pause_read && denies_reads.load(Ordering::Relaxed)).then_some(StatusCode::FORBIDDEN)
         })
     };
     let s3 = S3::start_with(rule, None);
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let mut agent = Agent::new(&place, "one", cluster.endpoint(), "@every 2s");
-    agent.start(&place);
-    answers(&place, &agent);
-    ask(&place, &agent, "agent pause --all").ok();
-    rests(&place, &agent);
-    let before = place.ids().len();
-    refuses.store(true, Ordering::Relaxed);
-    until("it saves", || place.ids().len() > before, || agent.said());
+    backup.watch(&cluster);
+
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+    agent.start(&backup);
+    wait_until_responding(&backup, &agent);
+    run_on_agent(&backup, &agent, "agent pause --all").ok();
+    wait_until_paused_and_idle(&backup, &agent);
+
+    let count_before = backup.ids().len();
+    denies_reads.store(true, Ordering::Relaxed);
+    until("it saves", || backup.ids().len() > count_before, || agent.said());
     agent.says(wording("log.pauses-unreadable"));
-    // It reads the pause again as soon as that is possible.
-    refuses.store(false, Ordering::Relaxed);
-    rests(&place, &agent);
-    // What is no record is as good as none, and does not stand in the way of a new one.
+
+    // The pause applies again as soon as the agent can read the record.
+    denies_reads.store(false, Ordering::Relaxed);
+    wait_until_paused_and_idle(&backup, &agent);
+
+    // A malformed pause record is ignored, and does not prevent a new pause.
     let key = s3.objects().into_iter().rfind(|key| key.contains("/_pause.")).expect("a record");
     std::fs::write(s3.bucket().join(key), "x").unwrap();
-    let before = place.ids().len();
-    until("it saves again", || place.ids().len() > before, || agent.said());
-    ask(&place, &agent, "agent pause often --all").ok();
-    rests(&place, &agent);
+    let count_before = backup.ids().len();
+    until("it saves again", || backup.ids().len() > count_before, || agent.said());
+    run_on_agent(&backup, &agent, "agent pause often --all").ok();
+    wait_until_paused_and_idle(&backup, &agent);
 }

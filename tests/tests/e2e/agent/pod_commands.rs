@@ -1,4 +1,4 @@
-//! The commands that the Helm chart runs in the agent's pod.
+//! Tests of the commands that the Helm chart runs in the agent's pod.
 
 use std::fs;
 
@@ -9,34 +9,35 @@ use etcdr_tests::process::run;
 use crate::one_member_cluster;
 
 #[test]
-fn the_readiness_probe_fails_with_a_command_to_run_until_the_repository_exists() {
-    let mut place = Backup::without_repository();
-    let cluster = one_member_cluster(&mut place);
-    let mut agent = Agent::new(&place, "probed", cluster.endpoint(), "@every 2s");
-    agent.start(&place);
+fn readiness_probe_fails_and_suggests_init_until_the_repository_exists() {
+    let mut backup = Backup::without_repository();
+    let cluster = one_member_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "probed", cluster.endpoint(), "@every 2s");
+    agent.start(&backup);
     let config = agent.file().display().to_string();
-    let probe = || place.run(&["agent", "ready", "--config", &config, "--through", "kubectl exec"]);
+    let probe =
+        || backup.run(&["agent", "ready", "--config", &config, "--through", "kubectl exec"]);
 
     let advises_init = || probe().stdout_text().contains("`kubectl exec etcdr init --recipient");
     until("the probe advises init", advises_init, || format!("{:?}", probe()));
     let advice = probe().ends_with(1).stdout_text();
     assert!(advice.contains("repository.url") && !advice.contains("--repository"), "{advice}");
 
-    place.run(&["init", "--recipient", &place.recipient()]).ok();
+    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
     until("the agent is ready", || probe().code == 0, || agent.said());
 }
 
 #[test]
 fn host_tools_installs_a_working_binary_and_its_configuration() {
-    let place = Backup::without_repository();
+    let backup = Backup::without_repository();
     for directory in ["host", "mounted"] {
-        fs::create_dir(place.path(directory)).unwrap();
+        fs::create_dir(backup.path(directory)).unwrap();
     }
-    fs::write(place.path("mounted/etcdr.yaml"), "cluster: prod\n").unwrap();
+    fs::write(backup.path("mounted/etcdr.yaml"), "cluster: prod\n").unwrap();
 
-    place.run(&["agent", "host-tools", "host", "--from", "mounted", "--once"]).ok();
+    backup.run(&["agent", "host-tools", "host", "--from", "mounted", "--once"]).ok();
 
-    assert_eq!(fs::read_to_string(place.path("host/etcdr.yaml")).unwrap(), "cluster: prod\n");
-    let installed = run(&place.dir().join("host/etcdr"), &["--version"]).ok();
+    assert_eq!(fs::read_to_string(backup.path("host/etcdr.yaml")).unwrap(), "cluster: prod\n");
+    let installed = run(&backup.dir().join("host/etcdr"), &["--version"]).ok();
     assert_eq!(installed.stdout, run(etcdr(), &["--version"]).stdout);
 }

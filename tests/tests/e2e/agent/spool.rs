@@ -1,7 +1,8 @@
-//! The disk of the spool fills up, on a small file system of the agent's own.
+//! Tests of an agent whose spool disk is full.
 //!
-//! As in `full_disk`, it is mounted in a user and mount namespace; here the agent becomes the
-//! process in it. The test reaches the file system through `/proc`.
+//! The spool is on a small file system that is mounted in a user and mount namespace, as in the
+//! `full_disk` tests. The agent runs in that namespace, and the test accesses the file system
+//! through `/proc`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -16,16 +17,17 @@ use etcdr_tests::workload::write_bulk;
 use etcdr_tests::{namespaces, versions};
 use serde_json::json;
 
-/// Long enough for a busy host to write the snapshot to the spool.
+/// A value of `capture.max_hold` that is long enough for a busy host to write the snapshot to the
+/// spool.
 const MAX_HOLD: Duration = Duration::from_secs(10);
 
 /// Starts the agent with 64 MiB mounted at `small/`, of which 1 MiB is free.
-fn start_with_full_disk(agent: &mut Agent, place: &Backup) {
-    std::fs::create_dir(place.path("small")).unwrap();
+fn start_with_full_disk(agent: &mut Agent, backup: &Backup) {
+    std::fs::create_dir(backup.path("small")).unwrap();
     let script = "mount -t tmpfs -o size=64m none small || exit 99
         head -c 63m /dev/zero > small/filler || exit 99
         exec \"$@\"";
-    agent.start_by(place, &["unshare", "-Urm", "/bin/sh", "-uc", script, "sh"]);
+    agent.start_by(backup, &["unshare", "-Urm", "/bin/sh", "-uc", script, "sh"]);
 }
 
 mod timing {
@@ -33,73 +35,78 @@ mod timing {
 
     #[test]
     #[ignore = "extended: slow"]
-    fn a_spool_on_a_full_disk_costs_no_snapshot_that_could_be_had_and_records_no_broken_one() {
+    fn full_spool_disk_fails_saves_only_past_max_hold_and_commits_no_corrupt_snapshot() {
         if !namespaces::available() {
             return;
         }
         let s3 = S3::start();
-        let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+        let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
         write_bulk(&cluster, 81, 48);
 
-        let mut agent = Agent::new(&place, "spooled", cluster.endpoint(), "@yearly");
-        let small = place.path("small");
+        let mut agent = Agent::new(&backup, "spooled", cluster.endpoint(), "@yearly");
+        let spool_dir = backup.path("small");
         agent.config["schedules"] = json!([]);
         agent.config["capture"] = json!({
             "retries": 0, "max_hold": "90s", "back_off": {"enabled": false},
-            "spool": {"directory": small, "max_size": "60MiB"},
+            "spool": {"directory": spool_dir, "max_size": "60MiB"},
         });
         agent.config["agent"]["takeover"] = "20s".into();
         agent.write();
-        start_with_full_disk(&mut agent, &place);
+        start_with_full_disk(&mut agent, &backup);
         let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
         until("it is ready", || agent.get("/readyz").0 == 200, || agent.said());
 
         // Requests a snapshot, blocks its upload while `wait` runs, and returns the exit code.
-        let save_blocked = |wait: &dyn Fn()| {
+        let save_with_blocked_upload = |wait: &dyn Fn()| {
             s3.quirks.blocked_images.store(0, Ordering::Relaxed);
             s3.quirks.blocks_images.store(true, Ordering::Relaxed);
-            let mut saving = place.spawn(&["snapshot", "save", "--agent", &socket]);
+            let mut save_process = backup.spawn(&["snapshot", "save", "--agent", &socket]);
             let is_blocked = || s3.quirks.blocked_images.load(Ordering::Relaxed) > 0;
-            until("the upload is blocked", is_blocked, || saving.log());
+            until("the upload is blocked", is_blocked, || save_process.log());
             wait();
             s3.quirks.blocks_images.store(false, Ordering::Relaxed);
-            saving.wait()
+            save_process.wait()
         };
 
-        // The disk is full, and etcd may wait: the snapshot is still taken, and is intact.
-        let code = save_blocked(&|| agent.says(wording("log.spool-full")));
+        // The disk is full, but `max_hold` is generous, so the save still produces an intact
+        // snapshot.
+        let code = save_with_blocked_upload(&|| agent.says(wording("log.spool-full")));
         assert_eq!(code, 0, "{}", agent.said());
         assert!(agent.said().contains("No space left on device"), "{}", agent.said());
-        place.run(&["verify", "latest", "--level", "content"]).ok();
+        backup.run(&["verify", "latest", "--level", "content"]).ok();
 
-        // The disk is full, and the upload is blocked for longer than etcd may wait.
+        // The disk is full, and the upload is blocked for longer than `max_hold`.
         agent.config["capture"]["max_hold"] = format!("{}s", MAX_HOLD.as_secs()).into();
         agent.write();
         agent.process().signal("HUP");
         agent.says(wording("log.config-reloaded"));
-        let recorded = place.ids();
+        let ids_before = backup.ids();
         for attempt in 1..=2 {
-            let code = save_blocked(&|| std::thread::sleep(MAX_HOLD + Duration::from_secs(1)));
+            let code =
+                save_with_blocked_upload(&|| std::thread::sleep(MAX_HOLD + Duration::from_secs(1)));
             assert_eq!(code, 1, "{}", agent.said());
-            let given_up = || agent.said().matches(wording("save.max-hold-exceeded")).count();
-            until("it is logged", || given_up() >= attempt, || agent.said());
+            let logged_aborts = || agent.said().matches(wording("save.max-hold-exceeded")).count();
+            until("it is logged", || logged_aborts() >= attempt, || agent.said());
         }
-        assert_eq!(place.ids(), recorded, "{}", agent.said());
+        assert_eq!(backup.ids(), ids_before, "{}", agent.said());
         let manifests = s3.objects().into_iter().filter(|key| key.contains("/manifests/"));
-        assert_eq!(manifests.count(), recorded.len());
+        assert_eq!(manifests.count(), ids_before.len());
         assert_eq!(agent.get("/livez").0, 200, "{}", agent.said());
 
         // With free space, etcd finishes within the same limit while the upload is blocked.
-        let filler = format!("/proc/{}/root{small}/filler", agent.process().id());
-        assert!(!Path::new(&small).join("filler").exists(), "it is the agent's own file system");
+        let filler = format!("/proc/{}/root{spool_dir}/filler", agent.process().id());
+        assert!(
+            !Path::new(&spool_dir).join("filler").exists(),
+            "it is the agent's own file system"
+        );
         std::fs::remove_file(filler).unwrap();
         let sent_before = cluster.snapshots_sent();
         let is_sent = || cluster.snapshots_sent() > sent_before;
-        let code = save_blocked(&|| until("etcd finishes", is_sent, || agent.said()));
+        let code = save_with_blocked_upload(&|| until("etcd finishes", is_sent, || agent.said()));
         assert_eq!(code, 0, "{}", agent.said());
-        assert_eq!(place.ids().len(), recorded.len() + 1);
-        place.run(&["verify", "latest", "--level", "content"]).ok();
+        assert_eq!(backup.ids().len(), ids_before.len() + 1);
+        backup.run(&["verify", "latest", "--level", "content"]).ok();
 
         until("no partial upload is left", || s3.unfinished().is_empty(), || agent.said());
         assert!(agent.process().alive(), "{}", agent.said());

@@ -1,4 +1,4 @@
-//! The store fails and comes back.
+//! Tests of an agent whose storage backend fails and recovers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
 use hyper::{Method, StatusCode};
 
-fn agent_of(place: &Backup, cluster: &Cluster, cron: &str) -> Agent {
-    let mut agent = Agent::new(place, "one", cluster.endpoint(), cron);
+fn agent_without_retries(backup: &Backup, cluster: &Cluster, cron: &str) -> Agent {
+    let mut agent = Agent::new(backup, "one", cluster.endpoint(), cron);
     agent.config["repository"]["retries"] = 0.into();
     agent.config["repository"]["request_timeout"] = "20s".into();
     agent.write();
@@ -26,46 +26,49 @@ fn agent_of(place: &Backup, cluster: &Cluster, cron: &str) -> Agent {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_store_that_refuses_for_a_while_costs_ticks_and_nothing_else() {
-    // What the server answers to writes; 0: nothing is refused.
-    let answer = Arc::new(AtomicU16::new(0));
+fn temporary_storage_errors_cost_only_the_affected_runs() {
+    // The HTTP status with which the server rejects requests, or 0 to accept them.
+    let error_status = Arc::new(AtomicU16::new(0));
     let rule: Rule = {
-        let answer = Arc::clone(&answer);
+        let error_status = Arc::clone(&error_status);
         Arc::new(move |_: &Method, path: &str| {
-            let code = answer.load(Ordering::Relaxed);
+            let code = error_status.load(Ordering::Relaxed);
             (code > 0 && path.contains("etcd")).then(|| StatusCode::from_u16(code).unwrap())
         })
     };
     let s3 = S3::start_with(rule, None);
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 51, 8);
-    let mut agent = agent_of(&place, &cluster, "@every 2s");
-    agent.start(&place);
+    let mut agent = agent_without_retries(&backup, &cluster, "@every 2s");
+    agent.start(&backup);
+
     for code in [403, 429, 500] {
-        let before = place.ids().len();
-        until("a snapshot", || place.ids().len() > before, || agent.said());
-        answer.store(code, Ordering::Relaxed);
+        let count_before = backup.ids().len();
+        until("a snapshot", || backup.ids().len() > count_before, || agent.said());
+        error_status.store(code, Ordering::Relaxed);
         std::thread::sleep(Duration::from_secs(5));
-        answer.store(0, Ordering::Relaxed);
+        error_status.store(0, Ordering::Relaxed);
         assert!(agent.process().alive(), "{}", agent.said());
     }
-    let before = place.ids().len();
-    until("it continues", || place.ids().len() > before + 1, || agent.said());
+
+    let count_before = backup.ids().len();
+    until("it continues", || backup.ids().len() > count_before + 1, || agent.said());
     agent.process().signal("TERM");
     assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+
     assert!(agent.said().contains(wording("log.repository-unusable")), "{}", agent.said());
-    for (tick, ids) in by_tick(&place) {
+    for (tick, ids) in by_tick(&backup) {
         assert_eq!(ids.len(), 1, "{tick}");
-        place.run(&["verify", &ids[0], "--level", "content"]).ok();
+        backup.run(&["verify", &ids[0], "--level", "content"]).ok();
     }
-    assert_no_parts(&s3);
+    assert_no_unfinished_uploads(&s3);
 }
 
-/// Waits until no upload is left unfinished: an agent that gives one up reports that first and
-/// aborts the upload then.
+/// Waits until no multipart upload is unfinished. The wait is needed because an agent reports a
+/// failed upload before it aborts the upload.
 #[track_caller]
-fn assert_no_parts(s3: &S3) {
+fn assert_no_unfinished_uploads(s3: &S3) {
     until(
         "nothing is left of uploads",
         || s3.unfinished().is_empty(),
@@ -75,76 +78,87 @@ fn assert_no_parts(s3: &S3) {
 
 #[test]
 #[ignore = "extended: slow"]
-fn parts_of_an_upload_that_fails_are_taken_away() {
-    // Parts of images that are still taken; then the next ones are refused.
-    let room = Arc::new(AtomicU16::new(1));
+fn failed_upload_leaves_no_parts_behind() {
+    // The number of parts of snapshot data that the server accepts before it rejects the rest.
+    let parts_allowed = Arc::new(AtomicU16::new(1));
     let rule: Rule = {
-        let room = Arc::clone(&room);
+        let parts_allowed = Arc::clone(&parts_allowed);
         Arc::new(move |method: &Method, path: &str| {
-            let part = *method == Method::PUT && path.contains("/images/");
-            let take = |left: u16| left.checked_sub(1);
-            let full =
-                part && room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err();
-            full.then_some(StatusCode::FORBIDDEN)
+            let is_part_upload = *method == Method::PUT && path.contains("/images/");
+            let decrement = |remaining: u16| remaining.checked_sub(1);
+            let is_rejected = is_part_upload
+                && parts_allowed
+                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+                    .is_err();
+            is_rejected.then_some(StatusCode::FORBIDDEN)
         })
     };
     let s3 = S3::start_with(rule, None);
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 54, 16);
-    let mut agent = agent_of(&place, &cluster, "@every 2s");
+
+    let mut agent = agent_without_retries(&backup, &cluster, "@every 2s");
     agent.config["capture"]["retries"] = 0.into();
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     agent.says(wording("log.snapshot-failed"));
-    assert_eq!(room.load(Ordering::Relaxed), 0, "a part was taken before one was refused");
-    assert_eq!(place.ids().len(), 0);
+    assert_eq!(parts_allowed.load(Ordering::Relaxed), 0, "a part was taken before one was refused");
+    assert_eq!(backup.ids().len(), 0);
+
     // No save may run during the check.
     agent.process().signal("TERM");
     assert_eq!(agent.process().wait(), 0, "{}", agent.said());
     assert_eq!(s3.unfinished(), Vec::<String>::new(), "{}", agent.said());
-    room.store(1000, Ordering::Relaxed);
-    agent.start(&place);
-    until("a snapshot", || !place.ids().is_empty(), || agent.said());
-    place.run(&["verify", "latest", "--level", "content"]).ok();
+
+    parts_allowed.store(1000, Ordering::Relaxed);
+    agent.start(&backup);
+    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
+    backup.run(&["verify", "latest", "--level", "content"]).ok();
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_store_that_is_gone_and_comes_back_gets_one_snapshot_for_all_ticks_missed() {
+fn storage_that_recovers_gets_one_snapshot_for_all_missed_runs() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    let mut agent = agent_of(&place, &cluster, "@every 3s");
-    // A proxy that does not exist stands for a store that is down.
+    let mut agent = agent_without_retries(&backup, &cluster, "@every 3s");
+
+    // Simulate an outage with an address on which no proxy is listening yet.
     let address = format!("127.0.0.1:{}", etcdr_tests::etcd::free_port());
-    place.set("AWS_ENDPOINT_URL", &format!("http://{address}"));
-    agent.start(&place);
+    backup.set("AWS_ENDPOINT_URL", &format!("http://{address}"));
+    agent.start(&backup);
     agent.says(wording("log.repository-unusable"));
     std::thread::sleep(Duration::from_secs(8));
     assert!(agent.process().alive());
+
     let listener = std::net::TcpListener::bind(&address).unwrap();
-    let back = now();
+    let recovered_at = now();
     std::thread::spawn({
         let upstream = s3.address.clone();
         move || {
             for mut client in listener.incoming().flatten() {
                 let Ok(mut server) = std::net::TcpStream::connect(&upstream) else { return };
-                let (mut back, mut forth) =
-                    (server.try_clone().unwrap(), client.try_clone().unwrap());
+                let mut server_reader = server.try_clone().unwrap();
+                let mut client_writer = client.try_clone().unwrap();
                 std::thread::spawn(move || std::io::copy(&mut client, &mut server));
-                std::thread::spawn(move || std::io::copy(&mut back, &mut forth));
+                std::thread::spawn(move || std::io::copy(&mut server_reader, &mut client_writer));
             }
         }
     });
-    place.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    until("it continues", || place.ids().len() >= 2, || agent.said());
-    let ticks = by_tick(&place);
+
+    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
+    until("it continues", || backup.ids().len() >= 2, || agent.said());
+    let ticks = by_tick(&backup);
     assert!(ticks.values().all(|ids| ids.len() == 1));
-    // Only the last of the missed ticks may get a snapshot.
-    let first: DateTime<Utc> = ticks.keys().next().unwrap().parse().unwrap();
-    assert!(first > back - chrono::Duration::seconds(6), "{ticks:?}, back at {back}");
+    // Only the last of the missed runs may get a snapshot.
+    let first_tick: DateTime<Utc> = ticks.keys().next().unwrap().parse().unwrap();
+    assert!(
+        first_tick > recovered_at - chrono::Duration::seconds(6),
+        "{ticks:?}, back at {recovered_at}"
+    );
 }
 
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
@@ -154,44 +168,48 @@ fn now() -> DateTime<Utc> {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_store_that_takes_a_megabyte_a_second_is_good_enough() {
+fn snapshot_succeeds_at_one_mebibyte_per_second() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-    // More than the buffers hold: etcd has to wait for the store.
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    // Write more data than the buffers hold, so that etcd has to wait for the upload.
     write_bulk(&cluster, 52, 28);
     let proxy = Proxy::start(&s3.address, Fault::Slow(1 << 20));
-    place.set("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
-    let mut agent = agent_of(&place, &cluster, "@every 1h");
-    agent.start(&place);
-    place.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    until("a snapshot", || !place.ids().is_empty(), || agent.said());
-    place.run(&["verify", "latest", "--level", "content"]).ok();
+    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
+
+    let mut agent = agent_without_retries(&backup, &cluster, "@every 1h");
+    agent.start(&backup);
+    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
+    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
+    backup.run(&["verify", "latest", "--level", "content"]).ok();
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_store_that_stops_answering_is_given_up_in_time_and_nothing_is_recorded() {
+fn stalled_upload_times_out_and_commits_no_snapshot() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 53, 8);
     let proxy = Proxy::start(&s3.address, Fault::StallAfter(400_000));
-    place.set("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
-    let mut agent = agent_of(&place, &cluster, "@every 1h");
+    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
+
+    let mut agent = agent_without_retries(&backup, &cluster, "@every 1h");
     agent.config["repository"]["request_timeout"] = "2s".into();
     agent.config["capture"]["retries"] = 0.into();
-    // The limit of one request ends it, not the loss of the claim.
+    // Use a long takeover period, so that the request times out before the lock expires.
     agent.config["agent"]["takeover"] = "2m".into();
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
+
     agent.says(wording("log.snapshot-started"));
-    let began = std::time::Instant::now();
+    let start = std::time::Instant::now();
     agent.says(wording("log.snapshot-failed"));
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}\n{}", began.elapsed(), agent.said());
+    assert!(start.elapsed() < Duration::from_secs(30), "{:?}\n{}", start.elapsed(), agent.said());
     assert!(agent.process().alive());
-    place.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    assert_eq!(place.ids().len(), 0);
+
+    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
+    assert_eq!(backup.ids().len(), 0);
     agent.process().signal("TERM");
     assert_eq!(agent.process().wait(), 0, "{}", agent.said());
 }

@@ -1,9 +1,11 @@
-//! The store is down for a long time.
+//! Tests of an agent during a long outage of the storage backend.
 //!
-//! Goal: an outage of any length costs the ticks in it and nothing else: the agent lives, says that
-//! it is not ready and why, neither floods its log nor grows, and takes one snapshot soon after the
-//! end. Method: the S3 server is stopped and started again at its address. `ETCDR_TEST_OUTAGE=3600`
-//! for an hour of it.
+//! An outage of any length must cost only the scheduled runs that fall within it. The agent stays
+//! alive, reports why it is not ready, keeps its log and memory use bounded, and takes one snapshot
+//! soon after the outage ends.
+//!
+//! The test stops the S3 server and restarts it at the same address. Set `ETCDR_TEST_OUTAGE=3600`
+//! for an outage of one hour.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -16,102 +18,128 @@ use etcdr_tests::s3::S3;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-/// The longest pause between two tries of a tick, and what a snapshot takes.
-const BACK_WITHIN: Duration = Duration::from_secs(75);
-/// Time in which a store that is gone must be noticed: as the agent is by itself, and where it asks
-/// only twice.
-const NOTICED_WITHIN: (Duration, Duration) = (Duration::from_secs(45), Duration::from_secs(15));
-/// An outage for which the agent's own patience with the store is too long to be seen.
-const SHORT: Duration = Duration::from_secs(120);
-/// Most lines of log in the second half of the outage, when tries are rare: a fixed number, and a
-/// number for each minute.
-const LINES: (f64, f64) = (4.0, 15.0);
-/// Bytes of memory that may come on top of what is in use early in the outage.
-const GROWTH: u64 = 12 << 20;
+/// The time limit for the first snapshot after the outage. It covers the longest pause between two
+/// attempts of a scheduled run, plus the snapshot itself.
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(75);
+/// The time in which an agent with the default retry period must detect the outage.
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
+/// The time in which an agent with a short retry period must detect the outage.
+const MAX_FAST_DETECTION_TIME: Duration = Duration::from_secs(15);
+/// The shortest outage that is tested with the default retry period. A shorter outage could end
+/// while the agent is still retrying.
+const LONG_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
+/// The fixed allowance of log lines in the second half of the outage, when retries are rare.
+const MAX_BASE_LOG_LINES: f64 = 4.0;
+/// The additional allowance of log lines per minute in the second half of the outage.
+const MAX_LOG_LINES_PER_MINUTE: f64 = 15.0;
+/// The amount by which the agent's memory use may grow from early in the outage until its end.
+const MAX_MEMORY_GROWTH_BYTES: u64 = 12 << 20;
 
-fn length() -> Duration {
-    let given = std::env::var("ETCDR_TEST_OUTAGE").ok().and_then(|text| text.parse().ok());
-    Duration::from_secs(given.unwrap_or(30)).max(NOTICED_WITHIN.1 + Duration::from_secs(4))
+/// Returns the duration of the outage, which `ETCDR_TEST_OUTAGE` can set in seconds.
+fn outage_duration() -> Duration {
+    let seconds = std::env::var("ETCDR_TEST_OUTAGE").ok().and_then(|text| text.parse().ok());
+    Duration::from_secs(seconds.unwrap_or(30)).max(MAX_FAST_DETECTION_TIME + Duration::from_secs(4))
 }
 
-fn noticed_within(length: Duration) -> Duration {
-    if length < SHORT { NOTICED_WITHIN.1 } else { NOTICED_WITHIN.0 }
+fn max_detection_time(outage: Duration) -> Duration {
+    if outage < LONG_OUTAGE_THRESHOLD { MAX_FAST_DETECTION_TIME } else { MAX_DETECTION_TIME }
 }
 
-/// Checks the agent while the store is down: always alive, soon not ready, and with the reason.
+/// Asserts that the agent stays alive throughout the outage, soon reports the storage failure on
+/// `/readyz`, and keeps its memory use and log bounded.
 #[track_caller]
-fn watch(agent: &mut Agent, length: Duration) {
-    let (began, mut early, mut half) = (Instant::now(), None, None);
-    while began.elapsed() < length {
+fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
+    let start = Instant::now();
+    let mut early_memory = None;
+    let mut lines_at_halfway = None;
+    while start.elapsed() < outage {
         assert_eq!(agent.get("/livez").0, 200, "{}", agent.said());
         let (code, text) = agent.get("/readyz");
-        if began.elapsed() > noticed_within(length) {
+        if start.elapsed() > max_detection_time(outage) {
             assert!(
                 code == 503 && text.contains(wording("ready.storage-failed")),
                 "{text}\n{}",
                 agent.said()
             );
-            early.get_or_insert_with(|| agent.memory());
+            early_memory.get_or_insert_with(|| agent.memory());
         }
-        if began.elapsed() > length / 2 {
-            half.get_or_insert_with(|| agent.said().lines().count());
+        if start.elapsed() > outage / 2 {
+            lines_at_halfway.get_or_insert_with(|| agent.said().lines().count());
         }
         std::thread::sleep(Duration::from_secs(1));
     }
-    let (early, late) = (early.expect("it was long enough"), agent.memory());
-    eprintln!("memory in bytes: {early} early in the outage, {late} at its end");
-    assert!(late < early + GROWTH, "{early} bytes have become {late}");
-    let lines = agent.said().lines().count() - half.expect("it was long enough");
-    eprintln!("lines of log: {lines} in the second half of {length:?}");
-    let most = LINES.0 + LINES.1 * length.as_secs_f64() / 120.0;
-    assert!((lines as f64) < most, "{lines} lines in half of {length:?}\n{}", agent.said());
+
+    let early_memory = early_memory.expect("it was long enough");
+    let late_memory = agent.memory();
+    eprintln!("memory in bytes: {early_memory} early in the outage, {late_memory} at its end");
+    assert!(
+        late_memory < early_memory + MAX_MEMORY_GROWTH_BYTES,
+        "{early_memory} bytes have become {late_memory}"
+    );
+
+    let lines = agent.said().lines().count() - lines_at_halfway.expect("it was long enough");
+    eprintln!("lines of log: {lines} in the second half of {outage:?}");
+    let max_lines = MAX_BASE_LOG_LINES + MAX_LOG_LINES_PER_MINUTE * outage.as_secs_f64() / 120.0;
+    assert!((lines as f64) < max_lines, "{lines} lines in half of {outage:?}\n{}", agent.said());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_store_that_is_gone_for_long_costs_the_ticks_of_that_time_and_nothing_else() {
-    let length = length();
-    let every = (length.as_secs() / 60).clamp(3, 60);
+fn long_storage_outage_costs_only_the_runs_scheduled_during_it() {
+    let outage = outage_duration();
+    let interval = (outage.as_secs() / 60).clamp(3, 60);
     let mut s3 = S3::start();
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    let mut agent = Agent::new(&place, "one", cluster.endpoint(), &format!("@every {every}s"));
-    if length >= SHORT {
+
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), &format!("@every {interval}s"));
+    if outage >= LONG_OUTAGE_THRESHOLD {
         agent.config["repository"]["retry_for"] = "1m".into();
         agent.write();
     }
-    agent.start(&place);
-    until("a snapshot", || !place.ids().is_empty(), || agent.said());
+    agent.start(&backup);
+    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
     until("it is ready", || agent.get("/readyz").0 == 200, || agent.said());
 
-    let cut = now();
+    let outage_start = now();
     s3.stop();
-    watch(&mut agent, length);
+    check_agent_during_outage(&mut agent, outage);
 
     s3.start_again();
-    let (back, before) = (Instant::now(), place.ids());
-    until("it continues", || place.ids().len() > before.len(), || agent.said());
-    eprintln!("the first snapshot was there {:?} after the store", back.elapsed());
-    assert!(back.elapsed() < BACK_WITHIN, "{:?}\n{}", back.elapsed(), agent.said());
-    let seen = place.ids().len();
+    let recovered_at = Instant::now();
+    let ids_before = backup.ids();
+    until("it continues", || backup.ids().len() > ids_before.len(), || agent.said());
+    eprintln!("the first snapshot was there {:?} after the store", recovered_at.elapsed());
+    assert!(
+        recovered_at.elapsed() < MAX_RECOVERY_TIME,
+        "{:?}\n{}",
+        recovered_at.elapsed(),
+        agent.said()
+    );
+
+    let snapshot_count = backup.ids().len();
     until("it is ready again", || agent.get("/readyz").0 == 200, || agent.said());
-    until("ticks go on", || place.ids().len() > seen, || agent.said());
-    assert_caught_up_once(&place, cut, Duration::from_secs(every));
+    until("ticks go on", || backup.ids().len() > snapshot_count, || agent.said());
+    assert_caught_up_once(&backup, outage_start, Duration::from_secs(interval));
     assert!(agent.process().alive(), "{}", agent.said());
 }
 
-/// Of all ticks that were missed at most the latest has a snapshot, and each tick has one only.
+/// Asserts that every scheduled run has a single snapshot, and that the agent caught up on at most
+/// the latest of the missed runs.
 #[track_caller]
-fn assert_caught_up_once(place: &Backup, cut: DateTime<Utc>, every: Duration) {
-    let ticks = by_tick(place);
+fn assert_caught_up_once(backup: &Backup, outage_start: DateTime<Utc>, interval: Duration) {
+    let ticks = by_tick(backup);
     assert!(ticks.values().all(|ids| ids.len() == 1), "{ticks:?}");
+
     let times = ticks.keys().map(|tick| tick.parse::<DateTime<Utc>>().expect("a time"));
-    let after: Vec<_> = times.filter(|tick| *tick > cut).collect();
-    let [first, next, ..] = after[..] else { panic!("too few after {cut}: {ticks:?}") };
-    let missed = (first - cut).to_std().expect("it is later");
-    assert!(missed > every * 2, "nothing was missed: {ticks:?}");
-    assert!((next - first).to_std().expect("it is later") <= every * 2, "{ticks:?}");
+    let later_ticks: Vec<_> = times.filter(|tick| *tick > outage_start).collect();
+    let [first, next, ..] = later_ticks[..] else {
+        panic!("too few after {outage_start}: {ticks:?}")
+    };
+    let gap = (first - outage_start).to_std().expect("it is later");
+    assert!(gap > interval * 2, "nothing was missed: {ticks:?}");
+    assert!((next - first).to_std().expect("it is later") <= interval * 2, "{ticks:?}");
 }
 
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
