@@ -1,6 +1,6 @@
-//! One planted defect for each code that an audit can report: the levels that must report it, and
-//! those that must not claim to. The repository is made by real saves; each row works on a copy of
-//! it.
+//! Tests that `etcdr audit` reports each kind of defect, and only at the levels that can detect it.
+//!
+//! The repository is created by real saves. Each case injects one defect into a copy of it.
 
 mod runs;
 
@@ -19,95 +19,104 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 const LEVELS: [&str; 5] = ["manifest", "object", "content", "structure", "semantic"];
-const ALL: &[&str] = &LEVELS;
-const FROM_OBJECT: &[&str] = &["object", "content", "structure", "semantic"];
-const FROM_CONTENT: &[&str] = &["content", "structure", "semantic"];
+const ALL_LEVELS: &[&str] = &LEVELS;
+const OBJECT_AND_DEEPER: &[&str] = &["object", "content", "structure", "semantic"];
+const CONTENT_AND_DEEPER: &[&str] = &["content", "structure", "semantic"];
 
-/// Three signed snapshots of a live cluster, oldest first, and nothing wrong with them.
-struct Base {
-    place: Backup,
+/// A repository without defects that contains three signed snapshots of a live cluster.
+struct HealthyRepository {
+    backup: Backup,
+    /// The snapshot IDs, oldest first.
     ids: Vec<String>,
-    /// The members of the cluster, which is gone.
+    /// The members of the cluster, which is no longer running.
     members: Vec<MemberAt>,
 }
 
-impl Base {
+impl HealthyRepository {
     fn new() -> Self {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-        place.watch(&cluster);
-        let key = place.path("keys/signing.key");
-        place.set("ETCDR_SIGNING_KEY", &key);
+        let mut backup = Backup::new();
+        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+        backup.watch(&cluster);
+        let key = backup.path("keys/signing.key");
+        backup.set("ETCDR_SIGNING_KEY", &key);
+
         let mut ids = Vec::new();
-        for n in 0..3 {
-            cluster.ctl(&["put", "/registry/x", &n.to_string()]);
-            ids.push(place.save());
-            // Ids carry whole seconds.
+        for round in 0..3 {
+            cluster.ctl(&["put", "/registry/x", &round.to_string()]);
+            ids.push(backup.save());
+            // Snapshot IDs have a resolution of one second.
             next_second();
         }
-        place.unset("ETCDR_SIGNING_KEY");
-        Self { place, ids, members: cluster.members.clone() }
+
+        backup.unset("ETCDR_SIGNING_KEY");
+        Self { backup, ids, members: cluster.members.clone() }
     }
 
-    /// A copy of the repository that can be spoilt.
-    fn copy(&self, name: &str) -> Spoilt<'_> {
-        let from = PathBuf::from(self.place.repository.trim_start_matches("file://"));
-        let root = PathBuf::from(self.place.path(&format!("copies/{name}")));
-        for file in files_under(&from) {
+    /// Copies the repository to `copies/<name>`, so that a test can inject a defect.
+    fn copy(&self, name: &str) -> RepositoryCopy<'_> {
+        let source_root = PathBuf::from(self.backup.repository.trim_start_matches("file://"));
+        let root = PathBuf::from(self.backup.path(&format!("copies/{name}")));
+        for file in files_under(&source_root) {
             let target = root.join(&file);
             std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-            std::fs::copy(from.join(&file), target).unwrap();
+            std::fs::copy(source_root.join(&file), target).unwrap();
         }
-        Spoilt { base: self, root, env: Vec::new() }
+        RepositoryCopy { base: self, root, env: Vec::new() }
     }
 }
 
-/// A copy of the repository with a defect in it.
-struct Spoilt<'a> {
-    base: &'a Base,
+/// A copy of a [`HealthyRepository`] into which a test injects defects.
+struct RepositoryCopy<'a> {
+    base: &'a HealthyRepository,
     root: PathBuf,
+    /// Extra environment variables for audits. An empty value unsets the variable.
     env: Vec<(&'static str, String)>,
 }
 
-impl Spoilt<'_> {
-    fn manifest(&self, n: usize) -> PathBuf {
-        self.root.join(format!("default/manifests/{}.json", self.base.ids[n]))
+impl RepositoryCopy<'_> {
+    /// Returns the path of the manifest of the snapshot at `index`, where 0 is the oldest.
+    fn manifest(&self, index: usize) -> PathBuf {
+        self.root.join(format!("default/manifests/{}.json", self.base.ids[index]))
     }
 
-    fn signature(&self, n: usize) -> PathBuf {
-        self.root.join(format!("default/manifests/{}.json.minisig", self.base.ids[n]))
+    fn signature(&self, index: usize) -> PathBuf {
+        self.root.join(format!("default/manifests/{}.json.minisig", self.base.ids[index]))
     }
 
-    fn image(&self, n: usize) -> PathBuf {
-        self.root.join(format!("default/images/{}.db.zst.age", self.base.ids[n]))
+    /// Returns the path of the snapshot data of the snapshot at `index`.
+    fn image(&self, index: usize) -> PathBuf {
+        self.root.join(format!("default/images/{}.db.zst.age", self.base.ids[index]))
     }
 
-    fn pieces(&self, n: usize) -> PathBuf {
-        self.root.join(format!("default/pieces/{}.sha256", self.base.ids[n]))
+    /// Returns the path of the chunk checksums of the snapshot at `index`.
+    fn pieces(&self, index: usize) -> PathBuf {
+        self.root.join(format!("default/pieces/{}.sha256", self.base.ids[index]))
     }
 
-    fn edit(&self, n: usize, change: impl FnOnce(&mut Value)) {
+    fn edit_manifest(&self, index: usize, change: impl FnOnce(&mut Value)) {
         let mut value: Value =
-            serde_json::from_slice(&std::fs::read(self.manifest(n)).unwrap()).unwrap();
+            serde_json::from_slice(&std::fs::read(self.manifest(index)).unwrap()).unwrap();
         change(&mut value);
-        std::fs::write(self.manifest(n), serde_json::to_vec(&value).unwrap()).unwrap();
+        std::fs::write(self.manifest(index), serde_json::to_vec(&value).unwrap()).unwrap();
     }
 
-    /// Gives a snapshot another id, as if it had been saved so.
-    fn rename(&self, n: usize, id: &str, change: impl FnOnce(&mut Value)) {
+    /// Changes the ID of a snapshot as if it had been saved under `id`, applies `change` to its
+    /// manifest, and removes its signature.
+    fn rename_snapshot(&self, index: usize, id: &str, change: impl FnOnce(&mut Value)) {
         let image = format!("default/images/{id}.db.zst.age");
         let pieces = format!("default/pieces/{id}.sha256");
-        self.edit(n, |value| {
+        self.edit_manifest(index, |value| {
             value["id"] = json!(id);
             value["image"]["key"] = json!(image);
             value["image"]["pieces"]["key"] = json!(pieces);
             change(value);
         });
-        std::fs::rename(self.image(n), self.root.join(&image)).unwrap();
-        std::fs::rename(self.pieces(n), self.root.join(&pieces)).unwrap();
+
+        std::fs::rename(self.image(index), self.root.join(&image)).unwrap();
+        std::fs::rename(self.pieces(index), self.root.join(&pieces)).unwrap();
         let manifest = self.root.join(format!("default/manifests/{id}.json"));
-        std::fs::rename(self.manifest(n), manifest).unwrap();
-        std::fs::remove_file(self.signature(n)).unwrap();
+        std::fs::rename(self.manifest(index), manifest).unwrap();
+        std::fs::remove_file(self.signature(index)).unwrap();
     }
 
     fn write(&self, key: &str, bytes: &[u8]) {
@@ -116,17 +125,17 @@ impl Spoilt<'_> {
         std::fs::write(path, bytes).unwrap();
     }
 
-    /// Writes a manifest again, unchanged. Ages are counted up to the newest object in the store,
-    /// so what was planted before is old only after this.
-    fn time_passes(&self) {
+    /// Rewrites a manifest unchanged. An audit measures ages relative to the newest object in the
+    /// repository, so this makes all earlier objects appear older.
+    fn age_existing_objects(&self) {
         std::thread::sleep(std::time::Duration::from_millis(20));
-        change(&self.manifest(0), |_| {});
+        edit_bytes(&self.manifest(0), |_| {});
     }
 
     fn audit(&self, args: &[&str]) -> etcdr_tests::process::Said {
         let url = format!("file://{}", self.root.display());
         let args = [&["audit", "--repository", &url, "--output", "json"], args].concat();
-        let mut command = self.base.place.command(&args);
+        let mut command = self.base.backup.command(&args);
         for (name, value) in &self.env {
             match value.as_str() {
                 "" => command.env_remove(name),
@@ -136,70 +145,78 @@ impl Spoilt<'_> {
         etcdr_tests::process::finish(&mut command, &[])
     }
 
-    /// Codes that an audit reports at a level, and its exit code.
-    fn codes(&self, level: &str, args: &[&str]) -> (BTreeSet<String>, i32) {
-        let said = self.audit(&[&["--level", level, "--no-report"], args].concat());
-        codes_of(&said.json(), said.code)
+    /// Runs an audit at `level` and returns its finding codes and exit code.
+    fn audit_codes(&self, level: &str, args: &[&str]) -> (BTreeSet<String>, i32) {
+        let output = self.audit(&[&["--level", level, "--no-report"], args].concat());
+        finding_codes(&output.json(), output.code)
     }
 
-    fn with_public_key(&mut self) {
-        let key = self.base.place.path("keys/signing.pub");
+    /// Configures the public key for later audits, so that they check signatures.
+    fn require_signatures(&mut self) {
+        let key = self.base.backup.path("keys/signing.pub");
         self.env.push(("ETCDR_PUBLIC_KEY", key));
     }
 }
 
-fn codes_of(value: &Value, code: i32) -> (BTreeSet<String>, i32) {
-    assert_valid(value);
-    let counts = value["counts"].as_object().unwrap_or_else(|| panic!("no counts in {value}"));
-    (counts.keys().cloned().collect(), code)
+/// Validates an audit report, and returns its finding codes together with `exit_code`.
+fn finding_codes(report: &Value, exit_code: i32) -> (BTreeSet<String>, i32) {
+    assert_valid(report);
+    let counts = report["counts"].as_object().unwrap_or_else(|| panic!("no counts in {report}"));
+    (counts.keys().cloned().collect(), exit_code)
 }
 
-fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+fn edit_bytes(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = std::fs::read(path).unwrap();
     change(&mut bytes);
     std::fs::write(path, bytes).unwrap();
 }
 
-fn flip_middle(path: &Path) {
-    change(path, |bytes| {
+fn flip_middle_bit(path: &Path) {
+    edit_bytes(path, |bytes| {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
     });
 }
 
-/// Code, levels that must report it (no other may), exit code, arguments, defect.
-struct Row(
+/// A defect and the result that an audit must report for it.
+struct DefectCase(
+    /// The code of the expected finding.
     &'static str,
+    /// The levels that must report the finding. No other level may report it.
     &'static [&'static str],
+    /// The exit code of an audit that reports the finding.
     i32,
+    /// Extra arguments for `etcdr audit`.
     &'static [&'static str],
-    fn(&mut Spoilt<'_>),
+    /// The function that injects the defect.
+    fn(&mut RepositoryCopy<'_>),
 );
 
-const NO_GRACE: &[&str] = &["--grace", "1ms"];
+const NO_GRACE_ARGS: &[&str] = &["--grace", "1ms"];
 
-fn rows() -> Vec<Row> {
-    let mut all = manifest_rows();
-    all.extend(trust_rows());
-    all.extend(object_rows());
-    all.extend(report_rows());
-    all
+fn defect_cases() -> Vec<DefectCase> {
+    let mut cases = manifest_cases();
+    cases.extend(snapshot_cases());
+    cases.extend(trust_cases());
+    cases.extend(object_cases());
+    cases.extend(report_cases());
+    cases
 }
 
-fn trust_rows() -> Vec<Row> {
+fn trust_cases() -> Vec<DefectCase> {
     vec![
-        Row("manifest.repository", ALL, 20, &[], |at| {
-            at.edit(1, |value| value["repository_id"] = json!("0".repeat(32)));
+        DefectCase("manifest.repository", ALL_LEVELS, 20, &[], |repo| {
+            repo.edit_manifest(1, |value| value["repository_id"] = json!("0".repeat(32)));
         }),
-        Row("snapshot.missing", ALL, 3, &[], |at| {
-            let url = format!("file://{}", at.root.display());
-            at.base.place.run(&["--repository", &url, "snapshot", "show"]).ok();
-            for path in [at.manifest(2), at.signature(2), at.image(2)] {
+        DefectCase("snapshot.missing", ALL_LEVELS, 3, &[], |repo| {
+            let url = format!("file://{}", repo.root.display());
+            repo.base.backup.run(&["--repository", &url, "snapshot", "show"]).ok();
+            for path in [repo.manifest(2), repo.signature(2), repo.image(2)] {
                 std::fs::remove_file(path).unwrap();
             }
         }),
-        Row("repository.changed", ALL, 3, &[], |at| {
-            change(&at.root.join("etcdr.json"), |bytes| {
+        DefectCase("repository.changed", ALL_LEVELS, 3, &[], |repo| {
+            edit_bytes(&repo.root.join("etcdr.json"), |bytes| {
                 let mut value: Value = serde_json::from_slice(bytes).unwrap();
                 value["recipients"].as_array_mut().unwrap().push(json!("age1stranger"));
                 *bytes = serde_json::to_vec(&value).unwrap();
@@ -208,194 +225,227 @@ fn trust_rows() -> Vec<Row> {
     ]
 }
 
-fn manifest_rows() -> Vec<Row> {
+fn manifest_cases() -> Vec<DefectCase> {
     vec![
-        Row("manifest.damaged", ALL, 20, &[], |at| {
-            change(&at.manifest(1), |bytes| bytes[0] = b'x');
+        DefectCase("manifest.damaged", ALL_LEVELS, 20, &[], |repo| {
+            edit_bytes(&repo.manifest(1), |bytes| bytes[0] = b'x');
         }),
-        Row("manifest.format", ALL, 3, &[], |at| at.edit(1, |value| value["format"] = json!(7))),
-        Row("manifest.name", ALL, 20, &[], |at| {
-            std::fs::copy(at.manifest(0), at.manifest(1)).unwrap();
+        DefectCase("manifest.format", ALL_LEVELS, 3, &[], |repo| {
+            repo.edit_manifest(1, |value| value["format"] = json!(7));
         }),
-        Row("manifest.name", ALL, 20, &[], |at| {
-            at.edit(2, |value| value["started_at"] = json!("2026-01-01T00:00:00Z"));
+        DefectCase("manifest.name", ALL_LEVELS, 20, &[], |repo| {
+            std::fs::copy(repo.manifest(0), repo.manifest(1)).unwrap();
         }),
-        Row("manifest.name", ALL, 20, &[], |at| {
-            let other = format!("default/images/{}.db.zst.age", at.base.ids[0]);
-            at.edit(2, |value| value["image"]["key"] = json!(other));
+        DefectCase("manifest.name", ALL_LEVELS, 20, &[], |repo| {
+            repo.edit_manifest(2, |value| value["started_at"] = json!("2026-01-01T00:00:00Z"));
         }),
-        Row("manifest.name", ALL, 20, &[], |at| {
-            at.edit(2, |value| value["image"]["key"] = json!("../secrets"));
+        DefectCase("manifest.name", ALL_LEVELS, 20, &[], |repo| {
+            let other_key = format!("default/images/{}.db.zst.age", repo.base.ids[0]);
+            repo.edit_manifest(2, |value| value["image"]["key"] = json!(other_key));
         }),
-        Row("manifest.name", ALL, 20, &[], |at| {
-            let other = format!("default/pieces/{}.sha256", at.base.ids[0]);
-            at.edit(2, |value| value["image"]["pieces"]["key"] = json!(other));
+        DefectCase("manifest.name", ALL_LEVELS, 20, &[], |repo| {
+            repo.edit_manifest(2, |value| value["image"]["key"] = json!("../secrets"));
         }),
-        Row("manifest.signature.wrong", ALL, 20, &[], |at| {
-            at.with_public_key();
-            change(&at.manifest(2), |bytes| bytes.push(b' '));
+        DefectCase("manifest.name", ALL_LEVELS, 20, &[], |repo| {
+            let other_key = format!("default/pieces/{}.sha256", repo.base.ids[0]);
+            repo.edit_manifest(2, |value| value["image"]["pieces"]["key"] = json!(other_key));
         }),
-        Row("manifest.signature.missing", ALL, 3, &[], |at| {
-            at.with_public_key();
-            std::fs::remove_file(at.signature(2)).unwrap();
+        DefectCase("manifest.signature.wrong", ALL_LEVELS, 20, &[], |repo| {
+            repo.require_signatures();
+            edit_bytes(&repo.manifest(2), |bytes| bytes.push(b' '));
         }),
-        Row("manifest.signature.orphan", ALL, 3, NO_GRACE, |at| {
-            std::fs::remove_file(at.manifest(2)).unwrap();
-            std::fs::remove_file(at.image(2)).unwrap();
-            at.time_passes();
+        DefectCase("manifest.signature.missing", ALL_LEVELS, 3, &[], |repo| {
+            repo.require_signatures();
+            std::fs::remove_file(repo.signature(2)).unwrap();
         }),
-        Row("manifest.chain.broken", ALL, 3, &[], |at| {
-            for path in [at.manifest(1), at.signature(1), at.image(1)] {
+        DefectCase("manifest.signature.orphan", ALL_LEVELS, 3, NO_GRACE_ARGS, |repo| {
+            std::fs::remove_file(repo.manifest(2)).unwrap();
+            std::fs::remove_file(repo.image(2)).unwrap();
+            repo.age_existing_objects();
+        }),
+        DefectCase("manifest.chain.broken", ALL_LEVELS, 3, &[], |repo| {
+            for path in [repo.manifest(1), repo.signature(1), repo.image(1)] {
                 std::fs::remove_file(path).unwrap();
             }
         }),
-        Row("ledger.unreadable", ALL, 3, &[], |at| {
-            at.write("default/pruned/20261122T070000Z-00000007.json", br#"{"format":7}"#);
+        DefectCase("ledger.unreadable", ALL_LEVELS, 3, &[], |repo| {
+            repo.write("default/pruned/20261122T070000Z-00000007.json", br#"{"format":7}"#);
         }),
-        Row("manifest.chain.fork", ALL, 3, &[], |at| {
+        DefectCase("manifest.chain.fork", ALL_LEVELS, 3, &[], |repo| {
             let mut previous = Value::Null;
-            at.edit(1, |value| previous = value["previous_manifest_sha256"].clone());
-            at.edit(2, |value| value["previous_manifest_sha256"] = previous);
+            repo.edit_manifest(1, |value| previous = value["previous_manifest_sha256"].clone());
+            repo.edit_manifest(2, |value| value["previous_manifest_sha256"] = previous);
         }),
-        Row("manifest.chain.restart", ALL, 3, &[], |at| {
-            at.edit(2, |value| {
+        DefectCase("manifest.chain.restart", ALL_LEVELS, 3, &[], |repo| {
+            repo.edit_manifest(2, |value| {
                 value.as_object_mut().unwrap().remove("previous_manifest_sha256");
             });
         }),
-        Row("snapshot.revision.back", ALL, 3, &[], saved_after_the_data_was_lost),
-        Row("snapshot.cluster.changed", ALL, 0, &[], saved_from_another_cluster),
-        Row("snapshot.clock.future", ALL, 3, &[], |at| {
-            let id = format!("20991231T235959Z{}", &at.base.ids[2][16..]);
-            at.rename(2, &id, |value| value["started_at"] = json!("2099-12-31T23:59:59Z"));
-        }),
-        Row("snapshot.clock.order", ALL, 3, &[], |at| {
-            at.edit(2, |value| value["finished_at"] = json!("2001-01-01T00:00:00Z"));
-        }),
-        Row("snapshot.suspect", ALL, 3, &[], |at| {
-            at.edit(2, |value| value["suspect"] = json!(["member m1 disagreed"]));
-        }),
-        Row("snapshot.stale", ALL, 3, &["--max-age", "1ms"], |_| {}),
-        Row("snapshot.stale.verified", ALL, 3, &["--max-verified-age", "1ms"], |_| {}),
-        Row("snapshot.unverified", &["manifest"], 0, &[], |_| {}),
     ]
 }
 
-fn object_rows() -> Vec<Row> {
+fn snapshot_cases() -> Vec<DefectCase> {
     vec![
-        Row("image.missing", ALL, 20, &[], |at| std::fs::remove_file(at.image(1)).unwrap()),
-        Row("image.size", ALL, 20, &[], |at| change(&at.image(1), |bytes| bytes.push(0))),
-        Row("image.orphan", ALL, 3, NO_GRACE, |at| {
-            std::fs::remove_file(at.manifest(2)).unwrap();
-            std::fs::remove_file(at.signature(2)).unwrap();
-            at.time_passes();
-        }),
-        Row("image.part", ALL, 0, NO_GRACE, |at| {
-            at.write("default/images/20260101T000000Z-00000001.part", b"half");
-            at.time_passes();
-        }),
-        Row("pieces.unusable", ALL, 3, &[], |at| std::fs::remove_file(at.pieces(1)).unwrap()),
-        Row("pieces.unusable", FROM_OBJECT, 3, &[], |at| flip_middle(&at.pieces(1))),
-        Row("files.unusable", FROM_OBJECT, 3, &[], |at| {
-            let key = format!("default/files/{}.tar.age", at.base.ids[2]);
-            let files = json!({"key": key, "size": 1, "sha256": "0".repeat(64)});
-            at.edit(2, |value| value["files"] = files);
-        }),
-        Row("pieces.orphan", ALL, 0, NO_GRACE, |at| {
-            for path in [at.manifest(2), at.signature(2), at.image(2)] {
-                std::fs::remove_file(path).unwrap();
-            }
-            at.time_passes();
-        }),
-        Row("image.plain", ALL, 3, &[], saved_before_the_repository_encrypted),
-        Row("image.recipients", ALL, 3, &[], |at| {
-            at.edit(2, |value| {
-                let who = &mut value["image"]["codec"]["encryption"]["recipients"];
-                who.as_array_mut().unwrap().push(json!("age1stranger"));
+        DefectCase("snapshot.revision.back", ALL_LEVELS, 3, &[], save_after_data_loss),
+        DefectCase("snapshot.cluster.changed", ALL_LEVELS, 0, &[], save_from_another_cluster),
+        DefectCase("snapshot.clock.future", ALL_LEVELS, 3, &[], |repo| {
+            let id = format!("20991231T235959Z{}", &repo.base.ids[2][16..]);
+            repo.rename_snapshot(2, &id, |value| {
+                value["started_at"] = json!("2099-12-31T23:59:59Z");
             });
         }),
-        Row("store.unconditional", ALL, 0, &[], |at| {
-            change(&at.root.join("etcdr.json"), |bytes| {
+        DefectCase("snapshot.clock.order", ALL_LEVELS, 3, &[], |repo| {
+            repo.edit_manifest(2, |value| value["finished_at"] = json!("2001-01-01T00:00:00Z"));
+        }),
+        DefectCase("snapshot.suspect", ALL_LEVELS, 3, &[], |repo| {
+            repo.edit_manifest(2, |value| value["suspect"] = json!(["member m1 disagreed"]));
+        }),
+        DefectCase("snapshot.stale", ALL_LEVELS, 3, &["--max-age", "1ms"], |_| {}),
+        DefectCase(
+            "snapshot.stale.verified",
+            ALL_LEVELS,
+            3,
+            &["--max-verified-age", "1ms"],
+            |_| {},
+        ),
+        DefectCase("snapshot.unverified", &["manifest"], 0, &[], |_| {}),
+    ]
+}
+
+fn object_cases() -> Vec<DefectCase> {
+    vec![
+        DefectCase("image.missing", ALL_LEVELS, 20, &[], |repo| {
+            std::fs::remove_file(repo.image(1)).unwrap();
+        }),
+        DefectCase("image.size", ALL_LEVELS, 20, &[], |repo| {
+            edit_bytes(&repo.image(1), |bytes| bytes.push(0));
+        }),
+        DefectCase("image.orphan", ALL_LEVELS, 3, NO_GRACE_ARGS, |repo| {
+            std::fs::remove_file(repo.manifest(2)).unwrap();
+            std::fs::remove_file(repo.signature(2)).unwrap();
+            repo.age_existing_objects();
+        }),
+        DefectCase("image.part", ALL_LEVELS, 0, NO_GRACE_ARGS, |repo| {
+            repo.write("default/images/20260101T000000Z-00000001.part", b"half");
+            repo.age_existing_objects();
+        }),
+        DefectCase("pieces.unusable", ALL_LEVELS, 3, &[], |repo| {
+            std::fs::remove_file(repo.pieces(1)).unwrap();
+        }),
+        DefectCase("pieces.unusable", OBJECT_AND_DEEPER, 3, &[], |repo| {
+            flip_middle_bit(&repo.pieces(1));
+        }),
+        DefectCase("files.unusable", OBJECT_AND_DEEPER, 3, &[], |repo| {
+            let key = format!("default/files/{}.tar.age", repo.base.ids[2]);
+            let files = json!({"key": key, "size": 1, "sha256": "0".repeat(64)});
+            repo.edit_manifest(2, |value| value["files"] = files);
+        }),
+        DefectCase("pieces.orphan", ALL_LEVELS, 0, NO_GRACE_ARGS, |repo| {
+            for path in [repo.manifest(2), repo.signature(2), repo.image(2)] {
+                std::fs::remove_file(path).unwrap();
+            }
+            repo.age_existing_objects();
+        }),
+        DefectCase("image.plain", ALL_LEVELS, 3, &[], save_before_enabling_encryption),
+        DefectCase("image.recipients", ALL_LEVELS, 3, &[], |repo| {
+            repo.edit_manifest(2, |value| {
+                let recipients = &mut value["image"]["codec"]["encryption"]["recipients"];
+                recipients.as_array_mut().unwrap().push(json!("age1stranger"));
+            });
+        }),
+        DefectCase("store.unconditional", ALL_LEVELS, 0, &[], |repo| {
+            edit_bytes(&repo.root.join("etcdr.json"), |bytes| {
                 let mut value: Value = serde_json::from_slice(bytes).unwrap();
                 value["conditional_writes"] = json!(false);
                 *bytes = serde_json::to_vec(&value).unwrap();
             });
         }),
-        Row("object.unknown", ALL, 3, &[], |at| at.write("default/README", b"pay up")),
-        Row("object.damaged", FROM_OBJECT, 20, &[], |at| flip_middle(&at.image(1))),
-        Row("content.damaged", FROM_CONTENT, 20, &[], |at| {
-            at.edit(1, |value| value["image"]["plain_sha256"] = json!("00".repeat(32)));
+        DefectCase("object.unknown", ALL_LEVELS, 3, &[], |repo| {
+            repo.write("default/README", b"pay up");
         }),
-        Row("snapshot.key", FROM_CONTENT, 12, &[], |at| {
-            at.env.push(("ETCDR_IDENTITY", String::new()));
+        DefectCase("object.damaged", OBJECT_AND_DEEPER, 20, &[], |repo| {
+            flip_middle_bit(&repo.image(1));
         }),
-        Row("audit.budget", FROM_OBJECT, 3, &["--max-bytes", "1"], |_| {}),
+        DefectCase("content.damaged", CONTENT_AND_DEEPER, 20, &[], |repo| {
+            repo.edit_manifest(1, |value| value["image"]["plain_sha256"] = json!("00".repeat(32)));
+        }),
+        DefectCase("snapshot.key", CONTENT_AND_DEEPER, 12, &[], |repo| {
+            repo.env.push(("ETCDR_IDENTITY", String::new()));
+        }),
+        DefectCase("audit.budget", OBJECT_AND_DEEPER, 3, &["--max-bytes", "1"], |_| {}),
     ]
 }
 
-fn report_rows() -> Vec<Row> {
+fn report_cases() -> Vec<DefectCase> {
     vec![
-        Row("report.unsigned", ALL, 0, &[], |at| {
-            at.audit(&[]).ok();
-            at.with_public_key();
+        DefectCase("report.unsigned", ALL_LEVELS, 0, &[], |repo| {
+            repo.audit(&[]).ok();
+            repo.require_signatures();
         }),
-        Row("report.signature", ALL, 20, &[], |at| {
-            let key = at.base.place.path("keys/signing.key");
-            at.audit(&["--signing-key", &key]).ok();
-            at.with_public_key();
-            let reports = at.root.join("default/reports/audits");
+        DefectCase("report.signature", ALL_LEVELS, 20, &[], |repo| {
+            let key = repo.base.backup.path("keys/signing.key");
+            repo.audit(&["--signing-key", &key]).ok();
+            repo.require_signatures();
+            let reports = repo.root.join("default/reports/audits");
             let report = files_under(&reports).into_iter().find(|name| name.ends_with(".json"));
-            change(&reports.join(report.unwrap()), |bytes| bytes.insert(1, b' '));
+            edit_bytes(&reports.join(report.unwrap()), |bytes| bytes.insert(1, b' '));
         }),
-        Row("report.damaged", ALL, 3, &[], |at| {
-            at.write("default/reports/audits/20260101T000000Z-00000001-0001.json", b"{}");
+        DefectCase("report.damaged", ALL_LEVELS, 3, &[], |repo| {
+            repo.write("default/reports/audits/20260101T000000Z-00000001-0001.json", b"{}");
         }),
     ]
 }
 
-/// A cluster that begins anew saves under the same name.
-fn saved_from_another_cluster(at: &mut Spoilt<'_>) {
-    saved_from(at, &Cluster::new(versions::newest(), 1, &at.root.with_extension("live")));
+/// Saves a snapshot of a new, unrelated cluster under the same cluster name.
+fn save_from_another_cluster(repo: &mut RepositoryCopy<'_>) {
+    save_from(repo, &Cluster::new(versions::newest(), 1, &repo.root.with_extension("live")));
 }
 
-/// The cluster begins anew with an empty data directory. Its id is that of before: it comes from
-/// the addresses of its members.
-fn saved_after_the_data_was_lost(at: &mut Spoilt<'_>) {
-    let mut members = at.base.members.clone();
+/// Restarts the cluster with an empty data directory and saves a snapshot. The cluster ID stays the
+/// same, because etcd derives it from the members' addresses.
+fn save_after_data_loss(repo: &mut RepositoryCopy<'_>) {
+    let mut members = repo.base.members.clone();
     for member in &mut members {
-        member.data_dir = at.root.with_extension(&member.name);
+        member.data_dir = repo.root.with_extension(&member.name);
     }
-    saved_from(at, &Cluster::boot(versions::newest(), members, Extra::default()));
+    save_from(repo, &Cluster::boot(versions::newest(), members, Extra::default()));
 }
 
-fn saved_from(at: &Spoilt<'_>, cluster: &Cluster) {
-    let url = format!("file://{}", at.root.display());
+fn save_from(repo: &RepositoryCopy<'_>, cluster: &Cluster) {
+    let url = format!("file://{}", repo.root.display());
     let endpoint = cluster.endpoint().to_owned();
-    at.base.place.run(&["--repository", &url, "snapshot", "save", "--endpoints", &endpoint]).ok();
+    repo.base
+        .backup
+        .run(&["--repository", &url, "snapshot", "save", "--endpoints", &endpoint])
+        .ok();
 }
 
-/// A repository that began without encryption and has recipients since.
-fn saved_before_the_repository_encrypted(at: &mut Spoilt<'_>) {
-    let place = &at.base.place;
-    let file = place.path("plain.db");
+/// Replaces the copy with a repository that has one unencrypted snapshot and was given recipients
+/// afterwards.
+fn save_before_enabling_encryption(repo: &mut RepositoryCopy<'_>) {
+    let backup = &repo.base.backup;
+    let file = backup.path("plain.db");
     if !Path::new(&file).exists() {
-        place.run(&["snapshot", "export", "latest", &file]).ok();
+        backup.run(&["snapshot", "export", "latest", &file]).ok();
     }
-    std::fs::remove_dir_all(&at.root).unwrap();
-    let url = format!("file://{}", at.root.display());
-    place.run(&["--repository", &url, "init", "--no-encryption"]).ok();
-    place.run(&["--repository", &url, "snapshot", "import", &file]).ok();
-    let info = at.root.join("etcdr.json");
-    let mut value: Value = serde_json::from_slice(&std::fs::read(&info).unwrap()).unwrap();
-    value["recipients"] = json!([place.recipient()]);
+
+    std::fs::remove_dir_all(&repo.root).unwrap();
+    let url = format!("file://{}", repo.root.display());
+    backup.run(&["--repository", &url, "init", "--no-encryption"]).ok();
+    backup.run(&["--repository", &url, "snapshot", "import", &file]).ok();
+
+    let info_file = repo.root.join("etcdr.json");
+    let mut value: Value = serde_json::from_slice(&std::fs::read(&info_file).unwrap()).unwrap();
+    value["recipients"] = json!([backup.recipient()]);
     value["unencrypted"] = json!(false);
-    std::fs::write(info, serde_json::to_vec(&value).unwrap()).unwrap();
-    let recipient = place.recipient();
-    place.run(&["--repository", &url, "repository", "accept", "--recipient", &recipient]).ok();
+    std::fs::write(info_file, serde_json::to_vec(&value).unwrap()).unwrap();
+    let recipient = backup.recipient();
+    backup.run(&["--repository", &url, "repository", "accept", "--recipient", &recipient]).ok();
 }
 
-/// Codes that need another place than a directory, or another way to be planted; each has a test
-/// below, in `lineages` or in `resolver`.
-const ELSEWHERE: [&str; 6] = [
+/// The codes that need a different storage backend or a different way to inject the defect. Except
+/// for `snapshot.gone`, each has a test below, in `lineages` or in `resolver`.
+const CODES_WITHOUT_DEFECT_CASE: [&str; 6] = [
     "snapshot.only_in_secondary",
     "snapshot.unchecked",
     "snapshot.gone",
@@ -405,56 +455,63 @@ const ELSEWHERE: [&str; 6] = [
 ];
 
 #[test]
-fn every_code_of_an_audit_has_a_planted_defect() {
-    let planted: BTreeSet<&str> = rows().iter().map(|row| row.0).chain(ELSEWHERE).collect();
+fn every_audit_code_has_a_defect_case() {
+    let covered_codes: BTreeSet<&str> =
+        defect_cases().iter().map(|case| case.0).chain(CODES_WITHOUT_DEFECT_CASE).collect();
     for kind in kinds::ALL {
-        assert!(planted.contains(kind.code), "{} has no row", kind.code);
+        assert!(covered_codes.contains(kind.code), "{} has no row", kind.code);
         assert!(kind.advice.len() > 10, "{} has no advice", kind.code);
     }
+
     let codes: BTreeSet<&str> = kinds::ALL.iter().map(|kind| kind.code).collect();
     assert_eq!(codes.len(), kinds::ALL.len(), "a code is used twice");
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn every_planted_defect_is_told_at_its_levels_and_at_no_other() {
-    let base = Base::new();
+fn each_defect_is_reported_only_at_its_levels() {
+    let base = HealthyRepository::new();
     let clean = base.copy("clean");
     for level in LEVELS {
-        let (codes, code) = clean.codes(level, &["--max-age", "1h"]);
+        let (codes, exit_code) = clean.audit_codes(level, &["--max-age", "1h"]);
         let expected: BTreeSet<String> =
             (level == "manifest").then(|| "snapshot.unverified".to_owned()).into_iter().collect();
-        assert_eq!((codes, code), (expected, 0), "{level}");
+        assert_eq!((codes, exit_code), (expected, 0), "{level}");
     }
-    for (number, Row(code, levels, exit, args, plant)) in rows().into_iter().enumerate() {
-        let mut spoilt = base.copy(&format!("{number}-{code}"));
-        plant(&mut spoilt);
+
+    for (number, DefectCase(code, levels, expected_exit_code, args, inject_defect)) in
+        defect_cases().into_iter().enumerate()
+    {
+        let mut repo = base.copy(&format!("{number}-{code}"));
+        inject_defect(&mut repo);
         for level in LEVELS {
-            let (codes, ended) = spoilt.codes(level, args);
+            let (codes, actual_exit_code) = repo.audit_codes(level, args);
             let reported = codes.contains(code);
             assert_eq!(reported, levels.contains(&level), "{code} at {level}: {codes:?}");
             if reported {
-                assert_eq!(ended, exit, "{code} at {level}: {codes:?}");
+                assert_eq!(actual_exit_code, expected_exit_code, "{code} at {level}: {codes:?}");
             } else {
-                assert!(ended != 20, "{code} at {level}: {codes:?}");
+                assert!(actual_exit_code != 20, "{code} at {level}: {codes:?}");
             }
         }
     }
 }
 
 #[test]
-fn all_defects_at_once_are_all_told_and_the_good_ones_stay_good() {
-    let base = Base::new();
-    let at = base.copy("several");
-    change(&at.manifest(0), |bytes| bytes[0] = b'x');
-    flip_middle(&at.image(1));
-    at.write("default/README", b"x");
-    let said = at.audit(&["--level", "structure"]).ends_with(20);
-    let report = said.json();
+fn audit_reports_several_defects_at_once_and_passes_the_intact_snapshot() {
+    let base = HealthyRepository::new();
+    let repo = base.copy("several");
+    edit_bytes(&repo.manifest(0), |bytes| bytes[0] = b'x');
+    flip_middle_bit(&repo.image(1));
+    repo.write("default/README", b"x");
+
+    let output = repo.audit(&["--level", "structure"]).ends_with(20);
+    let report = output.json();
     for code in ["manifest.damaged", "object.damaged", "object.unknown"] {
         assert_eq!(report["counts"][code], 1, "{report}");
-        assert!(said.stderr.contains(code), "{}", said.stderr);
+        assert!(output.stderr.contains(code), "{}", output.stderr);
     }
+
     assert_eq!(report["totals"]["good"], 1, "{report}");
     assert_eq!(report["totals"]["damaged"], 2, "{report}");
     assert_eq!(report["state"], "complete");
@@ -467,88 +524,95 @@ fn all_defects_at_once_are_all_told_and_the_good_ones_stay_good() {
 }
 
 #[test]
-fn what_the_store_does_not_give_is_told_and_not_called_damage() {
+fn inaccessible_snapshot_data_is_reported_as_unchecked() {
     let rule: Rule = Arc::new(|method: &Method, path: &str| {
         (*method == Method::HEAD && path.contains("/images/")).then_some(StatusCode::FORBIDDEN)
     });
-    let base = Base::new();
+    let base = HealthyRepository::new();
     let s3 = S3::start_with(rule, None);
-    let place = on_s3(&base, &s3);
+    let backup = copy_to_s3(&base, &s3);
+
     for (level, reported) in LEVELS.into_iter().zip([false, true, true, true, true]) {
-        let said = place.run(&["audit", "--level", level, "--no-report", "-o", "json"]);
-        let (codes, code) = codes_of(&said.json(), said.code);
+        let output = backup.run(&["audit", "--level", level, "--no-report", "-o", "json"]);
+        let (codes, exit_code) = finding_codes(&output.json(), output.code);
         assert_eq!(codes.contains("snapshot.unchecked"), reported, "{level}: {codes:?}");
-        assert_eq!(code, if reported { 3 } else { 0 }, "{level}");
+        assert_eq!(exit_code, if reported { 3 } else { 0 }, "{level}");
     }
 }
 
 #[test]
-fn a_report_that_may_not_be_written_is_printed_all_the_same() {
+fn report_is_printed_even_if_it_cannot_be_stored() {
     let rule: Rule = Arc::new(|method: &Method, path: &str| {
         (*method == Method::PUT && path.contains("/reports/")).then_some(StatusCode::FORBIDDEN)
     });
-    let base = Base::new();
+    let base = HealthyRepository::new();
     let s3 = S3::start_with(rule, None);
-    let place = on_s3(&base, &s3);
-    let before = s3.objects();
-    let said = place.run(&["audit", "-o", "json"]).ends_with(3).saying(wording("storage.denied"));
-    let (codes, _) = codes_of(&said.json(), said.code);
+    let backup = copy_to_s3(&base, &s3);
+    let objects_before = s3.objects();
+
+    let output =
+        backup.run(&["audit", "-o", "json"]).ends_with(3).saying(wording("storage.denied"));
+    let (codes, _) = finding_codes(&output.json(), output.code);
     assert_eq!(codes, BTreeSet::from(["report.unwritten".to_owned()]));
-    assert_eq!(said.json()["totals"]["good"], 3);
-    assert_eq!(s3.objects(), before);
-    place.run(&["audit", "--no-report"]).ok();
-    assert_eq!(s3.objects(), before);
+    assert_eq!(output.json()["totals"]["good"], 3);
+    assert_eq!(s3.objects(), objects_before);
+
+    backup.run(&["audit", "--no-report"]).ok();
+    assert_eq!(s3.objects(), objects_before);
 }
 
-/// The base's objects in a bucket.
-fn on_s3(base: &Base, s3: &S3) -> Backup {
-    let mut place = Backup::without_repository();
-    place.set("ETCDR_REPOSITORY", &s3.url());
-    place.set("ETCDR_IDENTITY", &base.place.path("keys/identity.txt"));
+/// Copies the repository into the bucket of `s3`, and returns a fixture that uses the copy.
+fn copy_to_s3(base: &HealthyRepository, s3: &S3) -> Backup {
+    let mut backup = Backup::without_repository();
+    backup.set("ETCDR_REPOSITORY", &s3.url());
+    backup.set("ETCDR_IDENTITY", &base.backup.path("keys/identity.txt"));
     for (name, value) in s3.env(&s3.address) {
-        place.set(name, &value);
+        backup.set(name, &value);
     }
-    let from = PathBuf::from(base.place.repository.trim_start_matches("file://"));
-    for file in files_under(&from) {
+
+    let source_root = PathBuf::from(base.backup.repository.trim_start_matches("file://"));
+    for file in files_under(&source_root) {
         let target = s3.bucket().join("etcd").join(&file);
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-        std::fs::copy(from.join(&file), target).unwrap();
+        std::fs::copy(source_root.join(&file), target).unwrap();
     }
-    place
+    backup
 }
 
 #[test]
-fn all_clusters_are_audited_and_one_that_cannot_be_is_told() {
-    let base = Base::new();
-    let at = base.copy("clusters");
-    for file in files_under(&at.root.join("default")) {
-        let target = at.root.join("other").join(&file);
+fn all_clusters_audit_reports_each_cluster_including_unlistable_ones() {
+    let base = HealthyRepository::new();
+    let repo = base.copy("clusters");
+    for file in files_under(&repo.root.join("default")) {
+        let target = repo.root.join("other").join(&file);
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-        std::fs::copy(at.root.join("default").join(&file), target).unwrap();
+        std::fs::copy(repo.root.join("default").join(&file), target).unwrap();
     }
-    at.write("README", b"x");
-    // Manifests of `default` under another cluster's name are damage there, and only there.
-    let said = at.audit(&["--all-clusters"]).ends_with(20);
-    let set = said.json();
-    assert_valid(&set);
-    let audits = set["audits"].as_array().unwrap();
-    assert_eq!(audits.len(), 2, "{set}");
+    repo.write("README", b"x");
+
+    // The manifests of `default` are invalid under another cluster's name, but this must not affect
+    // the verdict for `default`.
+    let output = repo.audit(&["--all-clusters"]).ends_with(20);
+    let report_set = output.json();
+    assert_valid(&report_set);
+    let audits = report_set["audits"].as_array().unwrap();
+    assert_eq!(audits.len(), 2, "{report_set}");
     assert_eq!((&audits[0]["cluster"], &audits[0]["verdict"]), (&json!("default"), &json!("good")));
     assert_eq!(
         (&audits[1]["cluster"], &audits[1]["verdict"]),
         (&json!("other"), &json!("damaged"))
     );
     assert_eq!(audits[1]["counts"]["manifest.name"], 3);
-    assert_eq!(set["findings"][0]["code"], "object.unknown");
+    assert_eq!(report_set["findings"][0]["code"], "object.unknown");
 
-    std::fs::remove_dir_all(at.root.join("other")).unwrap();
-    std::fs::create_dir(at.root.join("other")).unwrap();
-    // A folder that contains itself cannot be listed.
-    std::os::unix::fs::symlink(at.root.join("other"), at.root.join("other/loop")).unwrap();
-    std::fs::write(base.place.path("etcdr.yaml"), "repository: {retry_for: 1s}").unwrap();
-    let set = at.audit(&["--all-clusters"]).ends_with(3).json();
+    std::fs::remove_dir_all(repo.root.join("other")).unwrap();
+    std::fs::create_dir(repo.root.join("other")).unwrap();
+    // A directory that contains a symlink to itself cannot be listed.
+    std::os::unix::fs::symlink(repo.root.join("other"), repo.root.join("other/loop")).unwrap();
+    std::fs::write(base.backup.path("etcdr.yaml"), "repository: {retry_for: 1s}").unwrap();
+    let report_set = repo.audit(&["--all-clusters"]).ends_with(3).json();
     let codes: Vec<_> =
-        set["findings"].as_array().unwrap().iter().map(|one| &one["code"]).collect();
+        report_set["findings"].as_array().unwrap().iter().map(|finding| &finding["code"]).collect();
     assert_eq!(codes, ["object.unknown", "cluster.unchecked"]);
-    assert_eq!(set["audits"].as_array().unwrap().len(), 1);
+    assert_eq!(report_set["audits"].as_array().unwrap().len(), 1);
 }
