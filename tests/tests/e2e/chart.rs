@@ -1,5 +1,5 @@
-//! The Helm chart honours each value and configuration key, or rejects it. The cases are in
-//! `chart/*.yaml`.
+//! Tests that the Helm chart either honors or rejects each value and configuration key. The cases
+//! are in `chart/*.yaml`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,7 +9,7 @@ use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::skip;
 use serde_json::{Value, json};
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
@@ -17,17 +17,20 @@ fn parse_yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
-fn cases(name: &str) -> Vec<Value> {
-    let path = root().join("tests/tests/e2e/chart").join(name);
+fn load_cases(name: &str) -> Vec<Value> {
+    let path = workspace_root().join("tests/tests/e2e/chart").join(name);
     serde_json::from_value(parse_yaml(&fs::read_to_string(path).unwrap())).unwrap()
 }
 
+/// Iterates over the elements of a JSON array. Any other value has no elements.
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// Returns the path of the cached Helm binary. Returns `None`, and records a skip, if Helm is not
+/// installed.
 fn find_helm() -> Option<PathBuf> {
-    let versions = root().join(".cache/kube").read_dir().into_iter().flatten().flatten();
+    let versions = workspace_root().join(".cache/kube").read_dir().into_iter().flatten().flatten();
     let helm = versions.map(|entry| entry.path().join("bin/helm")).find(|path| path.is_file());
     if helm.is_none() {
         skip::record("Helm is not installed: run scripts/kube-packages");
@@ -35,12 +38,14 @@ fn find_helm() -> Option<PathBuf> {
     helm
 }
 
-/// Runs `helm template` with the values of a case. With `dependencies`, the chart is a subchart.
+/// Runs `helm template` with the values of a case. If the case has `dependencies`, the chart is
+/// rendered as a subchart.
 fn render(helm: &Path, case: &Value) -> Said {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, value: &Value| fs::write(dir.path().join(name), value.to_string());
-    let mut chart = root().join("charts/etcdr");
-    let mut required = json!({"repository": {"url": "s3://backups/etcd"}, "recipients": ["age1x"]});
+    let mut chart = workspace_root().join("charts/etcdr");
+    let mut required_values =
+        json!({"repository": {"url": "s3://backups/etcd"}, "recipients": ["age1x"]});
 
     if let Some(dependencies) = case.get("dependencies") {
         fs::create_dir_all(dir.path().join("parent/charts")).unwrap();
@@ -51,10 +56,10 @@ fn render(helm: &Path, case: &Value) -> Said {
         });
         write("parent/Chart.yaml", &parent).unwrap();
         chart = dir.path().join("parent");
-        required = json!({"etcdr": required});
+        required_values = json!({"etcdr": required_values});
     }
 
-    write("required.json", &required).unwrap();
+    write("required.json", &required_values).unwrap();
     write("case.json", &case["values"]).unwrap();
     let mut helm = command(helm);
     helm.args(["template", "release"]).arg(chart).args(["-f", "required.json", "-f", "case.json"]);
@@ -63,7 +68,7 @@ fn render(helm: &Path, case: &Value) -> Said {
 
 /// Indexes the rendered objects as `KIND/NAME`, their pods as `pod/NAME`, and the parsed
 /// configurations as `NAME/FILE`.
-fn index(manifests: &str) -> BTreeMap<String, Value> {
+fn index_objects(manifests: &str) -> BTreeMap<String, Value> {
     let mut index = BTreeMap::new();
     for object in serde_saphyr::from_multiple::<Value>(manifests).unwrap() {
         let (Some(kind), Some(name)) =
@@ -89,22 +94,22 @@ fn index(manifests: &str) -> BTreeMap<String, Value> {
     index
 }
 
-/// Whether a value contains what is expected. `null` matches an absent key, `[]` an empty list, and
-/// `{not: X}` whatever does not contain X.
-fn contains(actual: &Value, expected: &Value) -> bool {
+/// Returns `true` if `actual` contains `expected`. In `expected`, `null` matches an absent key,
+/// `[]` matches an empty list, and `{not: X}` matches any value that does not contain X.
+fn matches_expected(actual: &Value, expected: &Value) -> bool {
     match expected {
         Value::Object(fields) => fields.iter().all(|(key, field)| match key.as_str() {
-            "not" => !contains(actual, field),
-            _ => !actual.is_null() && contains(&actual[key], field),
+            "not" => !matches_expected(actual, field),
+            _ => !actual.is_null() && matches_expected(&actual[key], field),
         }),
         Value::Array(list) if !list.is_empty() => {
-            list.iter().all(|wanted| items(actual).any(|item| contains(item, wanted)))
+            list.iter().all(|wanted| items(actual).any(|item| matches_expected(item, wanted)))
         }
         _ => actual == expected,
     }
 }
 
-/// The rules for volumes that the API server enforces.
+/// Asserts that a pod spec follows the rules for volumes that the API server enforces.
 fn assert_volumes_are_valid(name: &str, pod: &Value) {
     let mut volumes = BTreeSet::new();
     for volume in items(&pod["volumes"]) {
@@ -119,10 +124,11 @@ fn assert_volumes_are_valid(name: &str, pod: &Value) {
     }
 }
 
+/// Asserts that every case in `file` renders, and that the output matches the case's `expect`.
 fn check_accepted(file: &str) {
     let Some(helm) = find_helm() else { return };
     let mut failures = Vec::new();
-    for case in cases(file) {
+    for case in load_cases(file) {
         let name = case["name"].as_str().unwrap();
         let output = render(&helm, &case);
         if output.code != 0 {
@@ -130,7 +136,7 @@ fn check_accepted(file: &str) {
             continue;
         }
 
-        let index = index(&output.stdout_text());
+        let index = index_objects(&output.stdout_text());
         let pods: Vec<_> = index.iter().filter(|(key, _)| key.starts_with("pod/")).collect();
         pods.iter().for_each(|(_, pod)| assert_volumes_are_valid(name, &pod["spec"]));
         for (target, expected) in case["expect"].as_object().unwrap() {
@@ -139,8 +145,9 @@ fn check_accepted(file: &str) {
                 _ => vec![index.get(target).unwrap_or(&Value::Null)],
             };
             assert!(!actual.is_empty(), "{name}: no pods");
-            let wrong = actual.into_iter().filter(|actual| !contains(actual, expected));
-            failures.extend(wrong.map(|actual| format!("{name}: {target} is {actual}")));
+            let mismatches =
+                actual.into_iter().filter(|actual| !matches_expected(actual, expected));
+            failures.extend(mismatches.map(|actual| format!("{name}: {target} is {actual}")));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
@@ -160,57 +167,62 @@ fn pods_follow_the_configuration() {
 
 #[test]
 #[ignore = "extended: needs Helm"]
-fn what_cannot_work_is_rejected_by_name() {
+fn unusable_values_are_rejected_with_the_name_of_the_key() {
     let Some(helm) = find_helm() else { return };
     let is_rejected = |case: &Value| {
         let output = render(&helm, case);
         output.code != 0 && output.stderr.contains(case["names"].as_str().unwrap())
     };
-    let accepted: Vec<_> = cases("rejected.yaml").into_iter().filter(|c| !is_rejected(c)).collect();
+    let accepted: Vec<_> =
+        load_cases("rejected.yaml").into_iter().filter(|case| !is_rejected(case)).collect();
     assert!(accepted.is_empty(), "{}", Value::from(accepted));
 }
 
-/// Text keys that name neither a path nor an address of the pod. `node` is rejected as a whole.
-const INDEPENDENT_OF_THE_POD: &str = "agent.http_hosts agent.log_level agreement.time_zone \
+/// The string-valued configuration keys that name neither a path nor an address in the pod. The
+/// `node` keys are listed because the chart rejects that whole section.
+const POD_INDEPENDENT_KEYS: &str = "agent.http_hosts agent.log_level agreement.time_zone \
     agreement.window drills.etcd_bin_dirs drills.time_zone etcd.metrics_url etcd.user \
     maintenance.compact.cron maintenance.compact.time_zone maintenance.defragment.cron \
     maintenance.defragment.time_zone node.config_file node.etcd_bin_dir node.state_dir \
     prune.time_zone repositories.retention.time_zone repository.trust.until retention.time_zone \
     schedules.cron schedules.name schedules.time_zone";
 
-/// A new key that names a file must not reach the pods unchecked.
+/// Ensures that a new configuration key which names a file cannot reach the pods unchecked.
 #[test]
-fn every_text_key_of_the_configuration_has_a_case() {
-    let schema = fs::read_to_string(root().join("schemas/json/config.v1.json")).unwrap();
+fn every_string_configuration_key_has_a_case() {
+    let schema = fs::read_to_string(workspace_root().join("schemas/json/config.v1.json")).unwrap();
     let schema: Value = serde_json::from_str(&schema).unwrap();
     let mut keys = BTreeSet::new();
-    collect_text_keys(&schema, &schema, "", &mut keys);
+    collect_string_keys(&schema, &schema, "", &mut keys);
     assert!(keys.contains("repositories.credentials_file"), "{keys:?}");
 
-    let cases = [cases("config.yaml"), cases("rejected.yaml")].concat();
+    let cases = [load_cases("config.yaml"), load_cases("rejected.yaml")].concat();
     keys.retain(|key| {
         let path: Vec<_> = key.split('.').collect();
         let has_case = cases.iter().any(|case| is_set(&case["values"]["config"], &path));
-        !has_case && !INDEPENDENT_OF_THE_POD.split_whitespace().any(|other| other == key)
+        !has_case && !POD_INDEPENDENT_KEYS.split_whitespace().any(|other| other == key)
     });
     assert_eq!(keys, BTreeSet::new());
 }
 
-fn collect_text_keys(root: &Value, schema: &Value, key: &str, keys: &mut BTreeSet<String>) {
+/// Adds the dotted paths of all string-valued keys under `schema` to `keys`.
+fn collect_string_keys(root: &Value, schema: &Value, key: &str, keys: &mut BTreeSet<String>) {
     if schema["type"] == "string" || schema["type"] == json!(["string", "null"]) {
         keys.insert(key.trim_start_matches('.').to_owned());
     }
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-        collect_text_keys(root, field, &format!("{key}.{name}"), keys);
+        collect_string_keys(root, field, &format!("{key}.{name}"), keys);
     }
 
     let section = schema["$ref"].as_str().and_then(|reference| root.pointer(&reference[1..]));
     let section = section.filter(|section| section["properties"].is_object());
-    for inner in items(&schema["anyOf"]).chain(schema.get("items")).chain(section) {
-        collect_text_keys(root, inner, key, keys);
+    for subschema in items(&schema["anyOf"]).chain(schema.get("items")).chain(section) {
+        collect_string_keys(root, subschema, key, keys);
     }
 }
 
+/// Returns `true` if `value` has a non-null value at `path`. An array matches if any of its
+/// elements does.
 fn is_set(value: &Value, path: &[&str]) -> bool {
     match (value, path) {
         (_, []) => !value.is_null(),

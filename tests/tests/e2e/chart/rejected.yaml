@@ -48,7 +48,7 @@
 - {names: config.capture.spool.directory, values: {config: {capture: {spool: {directory: spool}}}}}
 - {names: "config.repositories[0].url", values: {config: {repositories: [{name: us, url: ./us}]}}}
 
-# Keys that the agents cannot honour.
+# Keys that the agents cannot honor.
 - {names: config.etcd, values: {config: {etcd: none}}}
 - {names: config.agent.name, values: {config: {agent: {name: one}}}}
 - {names: config.drills.cron, values: {config: {drills: {cron: "@daily"}}}}
