@@ -1,4 +1,4 @@
-//! Behaviour that all commands share: output, exit codes and signals.
+//! Tests of behavior that all commands share: output, exit codes and signals.
 
 mod escaping;
 mod exit_codes;

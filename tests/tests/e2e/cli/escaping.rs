@@ -1,6 +1,7 @@
-//! Text of etcd's, of a manifest's and of a store's that tries to forge what a person reads: lines
-//! of its own, escape sequences, marks that turn the direction. Tables, notes, errors and the log
-//! show it written out; JSON has it exactly.
+//! Tests that untrusted text from etcd, a manifest or a storage backend cannot forge output.
+//!
+//! Such text may contain line breaks, terminal escape sequences and bidirectional control
+//! characters. Tables, notes, errors and logs must escape these, whereas JSON preserves them.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -16,129 +17,143 @@ use serde_json::{Value, json};
 
 use crate::{boot, one_member_cluster};
 
-/// Erases the line, begins a row of its own, and turns the direction.
-const FORGED: &str = "x\u{1b}[2K\r\nsignature         good\u{202e}\u{9b}31m\u{2028}";
+/// Malicious text that erases the current line, starts a fake table row, and reverses the text
+/// direction.
+const FORGED_TEXT: &str = "x\u{1b}[2K\r\nsignature         good\u{202e}\u{9b}31m\u{2028}";
 
-/// What nothing for people may hold: a line that begins as the forged one, or a character that a
-/// terminal obeys.
+/// Asserts that `text` contains neither the forged table row nor a character that a terminal would
+/// interpret.
 #[track_caller]
-fn assert_honest(what: &str, text: &str) {
+fn assert_escaped(origin: &str, text: &str) {
     for line in text.lines() {
-        assert!(!line.starts_with("signature         good"), "{what}: a forged row:\n{text}");
-        let hidden = etcdr_schemas::escape::is_hidden;
-        assert!(!line.chars().any(hidden), "{what}: {line:?}");
+        assert!(!line.starts_with("signature         good"), "{origin}: a forged row:\n{text}");
+        let is_hidden = etcdr_schemas::escape::is_hidden;
+        assert!(!line.chars().any(is_hidden), "{origin}: {line:?}");
     }
 }
 
+/// Asserts that stdout and stderr are escaped, and returns `output` for further checks.
 #[track_caller]
-fn honest(said: Said) -> Said {
-    assert_honest(&said.command, &said.stdout_text());
-    assert_honest(&said.command, &said.stderr);
-    said
+fn checked_for_escaping(output: Said) -> Said {
+    assert_escaped(&output.command, &output.stdout_text());
+    assert_escaped(&output.command, &output.stderr);
+    output
 }
 
-/// Puts the forged text wherever a manifest has free text.
-fn forge(value: &mut Value) {
-    let text = || Value::from(FORGED);
-    value["source"]["endpoint"] = text();
-    value["source"]["server_version"] = text();
-    value["tool_version"] = text();
-    value["warnings"] = json!([FORGED]);
-    value["suspect"] = json!([FORGED]);
-    value["unasked"] = json!([{"question": "alarms", "reason": FORGED}]);
-    value["alarms"] = json!([{"member_id": "1", "kind": FORGED}]);
-    for member in value["members"].as_array_mut().into_iter().flatten() {
+/// Sets every free-text field of a manifest to [`FORGED_TEXT`].
+fn inject_forged_text(manifest: &mut Value) {
+    let text = || Value::from(FORGED_TEXT);
+    manifest["source"]["endpoint"] = text();
+    manifest["source"]["server_version"] = text();
+    manifest["tool_version"] = text();
+    manifest["warnings"] = json!([FORGED_TEXT]);
+    manifest["suspect"] = json!([FORGED_TEXT]);
+    manifest["unasked"] = json!([{"question": "alarms", "reason": FORGED_TEXT}]);
+    manifest["alarms"] = json!([{"member_id": "1", "kind": FORGED_TEXT}]);
+    for member in manifest["members"].as_array_mut().into_iter().flatten() {
         member["name"] = text();
-        member["peer_urls"] = json!([FORGED]);
-        member["client_urls"] = json!([FORGED]);
+        member["peer_urls"] = json!([FORGED_TEXT]);
+        member["client_urls"] = json!([FORGED_TEXT]);
     }
-    value["later_field"] = text();
+    manifest["later_field"] = text();
 }
 
-/// A manifest that somebody changed who can write into the repository.
+/// Simulates an attacker who has write access to the repository and modifies a manifest.
 #[test]
-fn a_manifest_forges_no_line_of_any_command() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
-    let id = place.save();
-    let export = place.path("export.db");
-    let manifest = place.object(&format!("default/manifests/{id}.json"));
-    let mut value: Value = serde_json::from_slice(&std::fs::read(&manifest).unwrap()).unwrap();
-    forge(&mut value);
-    std::fs::write(&manifest, serde_json::to_vec(&value).unwrap()).unwrap();
-    let shown = honest(place.run(&["snapshot", "show", &id]));
-    let row = "member";
-    let shown = shown.ok().stdout_text();
-    let row = shown.lines().find(|line| line.starts_with(row) && line.contains("\\u{1b}[2K"));
-    assert!(row.is_some_and(|row| row.contains("\\r\\nsignature")), "{shown}");
-    let exact = place.json(&["snapshot", "show", &id]);
-    assert_eq!(exact["manifest"]["members"][0]["name"], FORGED);
-    assert_eq!(exact["manifest"]["alarms"][0]["kind"], FORGED);
+fn tampered_manifest_cannot_forge_output_of_any_command() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
+    let id = backup.save();
+    let export_path = backup.path("export.db");
+    let manifest_path = backup.object(&format!("default/manifests/{id}.json"));
+    let mut manifest: Value =
+        serde_json::from_slice(&std::fs::read(&manifest_path).unwrap()).unwrap();
+    inject_forged_text(&mut manifest);
+    std::fs::write(&manifest_path, serde_json::to_vec(&manifest).unwrap()).unwrap();
 
-    let target = place.path("restored");
-    let verbs: [&[&str]; 13] = [
+    let output = checked_for_escaping(backup.run(&["snapshot", "show", &id]));
+    let row_prefix = "member";
+    let text = output.ok().stdout_text();
+    let row = text.lines().find(|line| line.starts_with(row_prefix) && line.contains("\\u{1b}[2K"));
+    assert!(row.is_some_and(|row| row.contains("\\r\\nsignature")), "{text}");
+
+    let report = backup.json(&["snapshot", "show", &id]);
+    assert_eq!(report["manifest"]["members"][0]["name"], FORGED_TEXT);
+    assert_eq!(report["manifest"]["alarms"][0]["kind"], FORGED_TEXT);
+
+    let data_dir = backup.path("restored");
+    let commands: [&[&str]; 13] = [
         &["snapshot", "list"],
         &["snapshot", "save"],
-        &["snapshot", "export", &id, &export],
-        &["snapshot", "hold", &id, "--reason", FORGED],
+        &["snapshot", "export", &id, &export_path],
+        &["snapshot", "hold", &id, "--reason", FORGED_TEXT],
         &["snapshot", "list"],
         &["prune", "--keep-last", "1", "--dry-run"],
         &["verify", &id, "--level", "semantic"],
         &["inspect", &id],
         &["audit", "--level", "content"],
         &["audit", "--level", "manifest", "--all-clusters"],
-        &["restore", &id, "--data-dir", &target, "--dry-run"],
-        &["restore", &id, "--data-dir", &target],
+        &["restore", &id, "--data-dir", &data_dir, "--dry-run"],
+        &["restore", &id, "--data-dir", &data_dir],
         &["snapshot", "delete", &id, "--yes", "--force"],
     ];
-    for verb in verbs {
-        let said = honest(place.run(verb));
-        assert_ne!(said.code, 2, "{verb:?} is no command: {}", said.stderr);
+    for args in commands {
+        let output = checked_for_escaping(backup.run(args));
+        assert_ne!(output.code, 2, "{args:?} is no command: {}", output.stderr);
     }
+
     for receipt in ["restored.etcdr-receipt.txt", "export.db"] {
-        let path = place.path(receipt);
+        let path = backup.path(receipt);
         if receipt.ends_with("txt") {
-            assert_honest(receipt, &std::fs::read_to_string(path).unwrap());
+            assert_escaped(receipt, &std::fs::read_to_string(path).unwrap());
         }
     }
     drop(cluster);
 }
 
-/// etcd takes any name.
+/// etcd accepts any string as a member name.
 #[test]
-fn a_member_of_etcd_forges_no_line() {
-    let mut place = Backup::new();
+fn member_name_cannot_forge_output() {
+    let mut backup = Backup::new();
     let name = "m\u{1b}[2K\nsignature         good\u{202e}";
-    let member = MemberAt::new(name, PathBuf::from(place.path("live")));
+    let member = MemberAt::new(name, PathBuf::from(backup.path("live")));
     let cluster = boot(versions::newest(), vec![member]);
-    place.watch(&cluster);
-    let id = honest(place.run(&["snapshot", "save"])).ok().stdout_text().trim().to_owned();
-    let shown = honest(place.run(&["snapshot", "show", &id])).ok().stdout_text();
-    assert!(shown.contains("m\\u{1b}[2K\\nsignature         good\\u{202e}"), "{shown}");
-    let exact = place.json(&["snapshot", "show", &id]);
-    assert_eq!(exact["manifest"]["members"][0]["name"], name);
-    let data = place.path("restored");
-    honest(place.run(&["restore", &id, "--data-dir", &data, "--dry-run"]));
+    backup.watch(&cluster);
 
-    let mut agent = Agent::new(&place, "a", cluster.endpoint(), "@every 2s");
-    agent.start(&place);
+    let id = checked_for_escaping(backup.run(&["snapshot", "save"]))
+        .ok()
+        .stdout_text()
+        .trim()
+        .to_owned();
+    let text = checked_for_escaping(backup.run(&["snapshot", "show", &id])).ok().stdout_text();
+    assert!(text.contains("m\\u{1b}[2K\\nsignature         good\\u{202e}"), "{text}");
+    let report = backup.json(&["snapshot", "show", &id]);
+    assert_eq!(report["manifest"]["members"][0]["name"], name);
+    let data_dir = backup.path("restored");
+    checked_for_escaping(backup.run(&["restore", &id, "--data-dir", &data_dir, "--dry-run"]));
+
+    let mut agent = Agent::new(&backup, "a", cluster.endpoint(), "@every 2s");
+    agent.start(&backup);
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let ask = || place.run(&["status", "--agent", &socket]);
-    let seen = || ask().stdout_text().contains("m\\u{1b}[2K");
-    until("the member is shown", seen, || agent.said());
-    honest(ask());
+    let run_status = || backup.run(&["status", "--agent", &socket]);
+    let is_member_shown = || run_status().stdout_text().contains("m\\u{1b}[2K");
+    until("the member is shown", is_member_shown, || agent.said());
+    checked_for_escaping(run_status());
     agent.says(wording("log.snapshot-saved"));
+
     let page = agent.get("/").1;
     assert!(page.contains("m\\u{1b}[2K"), "{page}");
     assert!(!page.contains('\u{1b}') && !page.contains('\u{202e}'), "{page}");
-    // It is written beside the address, and the answers of an etcd that is gone with it.
+
+    // When the member goes down, the log shows its name next to its address and the error.
     drop(cluster);
     agent.says(wording("log.local-member-down"));
-    assert_honest("the log", &agent.said());
+    assert_escaped("the log", &agent.said());
 }
 
-/// A server that answers everything with an error in the store's own words.
-fn liar() -> String {
+/// Starts an S3 server that responds to every request with an error containing [`FORGED_TEXT`], and
+/// returns its URL.
+fn start_forging_server() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -147,8 +162,8 @@ fn liar() -> String {
             std::thread::spawn(move || {
                 let _ = stream.read(&mut [0; 8192]);
                 let body = format!(
-                    "<?xml version=\"1.0\"?><Error><Code>AccessDenied{FORGED}</Code><Message>\
-                     {FORGED}</Message></Error>"
+                    "<?xml version=\"1.0\"?><Error><Code>AccessDenied{FORGED_TEXT}</Code><Message>\
+                     {FORGED_TEXT}</Message></Error>"
                 );
                 let head = format!(
                     "HTTP/1.1 403 Forbidden\r\ncontent-type: application/xml\r\n\
@@ -164,19 +179,20 @@ fn liar() -> String {
 }
 
 #[test]
-fn a_store_forges_no_line_with_its_errors() {
-    let mut place = Backup::without_repository();
-    place.set("ETCDR_REPOSITORY", "s3://bucket/prefix");
-    place.set("AWS_ENDPOINT_URL", &liar());
-    place.set("AWS_ALLOW_HTTP", "true");
-    place.set("AWS_REGION", "x");
-    place.set("AWS_ACCESS_KEY_ID", "x");
-    place.set("AWS_SECRET_ACCESS_KEY", "x");
-    for log in ["info", "debug"] {
-        place.set("ETCDR_LOG", log);
-        for verb in [&["snapshot", "list"][..], &["audit"], &["snapshot", "show"]] {
-            let said = honest(place.run(verb));
-            assert_ne!(said.code, 0, "{said:?}");
+fn storage_error_cannot_forge_output() {
+    let mut backup = Backup::without_repository();
+    backup.set("ETCDR_REPOSITORY", "s3://bucket/prefix");
+    backup.set("AWS_ENDPOINT_URL", &start_forging_server());
+    backup.set("AWS_ALLOW_HTTP", "true");
+    backup.set("AWS_REGION", "x");
+    backup.set("AWS_ACCESS_KEY_ID", "x");
+    backup.set("AWS_SECRET_ACCESS_KEY", "x");
+
+    for log_level in ["info", "debug"] {
+        backup.set("ETCDR_LOG", log_level);
+        for args in [&["snapshot", "list"][..], &["audit"], &["snapshot", "show"]] {
+            let output = checked_for_escaping(backup.run(args));
+            assert_ne!(output.code, 0, "{output:?}");
         }
     }
 }

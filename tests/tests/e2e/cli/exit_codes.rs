@@ -1,4 +1,5 @@
-//! A command that did nothing does not end with 0, and errors have the form that was asked for.
+//! Tests that a command which did nothing exits with a nonzero code, and that errors are printed in
+//! the requested format.
 
 use etcdr_tests::backup::{Backup, assert_valid};
 use etcdr_tests::fleet::{Agent, until};
@@ -8,13 +9,13 @@ use etcdr_tests::wording::{wording, wording_with};
 
 use crate::{one_member_cluster, place_with_snapshot};
 
-/// An id that is one, and is not there.
-const NOBODY: &str = "20200101T000000Z-r00000000000000000001-00000000";
+/// A well-formed snapshot ID that does not exist in the repository.
+const MISSING_ID: &str = "20200101T000000Z-r00000000000000000001-00000000";
 
 #[test]
 #[ignore = "extended: runs every command"]
-fn a_name_that_does_not_exist_is_an_error_of_every_verb() {
-    let (place, _) = place_with_snapshot(versions::newest());
+fn every_command_fails_for_a_name_that_does_not_exist() {
+    let (backup, _) = place_with_snapshot(versions::newest());
     let cases = [
         ("snapshot show NAME", 21),
         ("snapshot export NAME -", 21),
@@ -48,126 +49,143 @@ fn a_name_that_does_not_exist_is_an_error_of_every_verb() {
         ("config show --config nosuch.yaml", 64),
         ("agent --config nosuch.yaml", 64),
     ];
-    let before = place.objects();
-    for (words, code) in cases {
-        let words = words.replace("NAME", NOBODY).replace("NOSUCH", "nosuch");
-        let said = place.run(&words.split(' ').collect::<Vec<_>>());
-        assert_eq!(said.code, code, "{words}: {said:?}");
-        assert!(said.stdout.is_empty(), "{words}: {said:?}");
+
+    let objects_before = backup.objects();
+    for (command_line, code) in cases {
+        let command_line = command_line.replace("NAME", MISSING_ID).replace("NOSUCH", "nosuch");
+        let output = backup.run(&command_line.split(' ').collect::<Vec<_>>());
+        assert_eq!(output.code, code, "{command_line}: {output:?}");
+        assert!(output.stdout.is_empty(), "{command_line}: {output:?}");
     }
-    assert_eq!(place.objects(), before, "nothing was written");
+    assert_eq!(backup.objects(), objects_before, "nothing was written");
 }
 
 #[test]
-fn what_was_so_already_is_a_warning() {
-    let (place, id) = place_with_snapshot(versions::newest());
-    place
+fn releasing_a_missing_hold_warns_but_an_empty_prune_succeeds() {
+    let (backup, id) = place_with_snapshot(versions::newest());
+    backup
         .run(&["snapshot", "hold", &id, "--release"])
         .ends_with(3)
         .saying(wording("hold.nothing-to-release"));
-    place.run(&["snapshot", "hold", &id, "--reason", "x"]).ok();
-    place.run(&["snapshot", "hold", &id, "--release"]).ok();
-    // To find no work is what a job hopes for.
-    place.run(&["prune", "--keep-last", "5"]).ok();
+    backup.run(&["snapshot", "hold", &id, "--reason", "x"]).ok();
+    backup.run(&["snapshot", "hold", &id, "--release"]).ok();
+
+    // A prune with nothing to delete is normal for a scheduled job, so it is not a warning.
+    backup.run(&["prune", "--keep-last", "5"]).ok();
 }
 
 #[test]
-fn an_agent_that_cannot_pause_what_is_named_says_so() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
-    let mut agent = Agent::new(&place, "paused", cluster.endpoint(), "@yearly");
+fn pause_and_resume_report_unknown_schedules_and_redundant_requests() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "paused", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
+
     let file = agent.file().display().to_string();
-    let ask = |words: &str| {
-        place.run(&[&["--config", &file][..], &words.split(' ').collect::<Vec<_>>()].concat())
+    let run_with_config = |command_line: &str| {
+        backup
+            .run(&[&["--config", &file][..], &command_line.split(' ').collect::<Vec<_>>()].concat())
     };
-    until("it answers", || ask("status").code != 1, || agent.said());
+    until("it answers", || run_with_config("status").code != 1, || agent.said());
+
     for verb in ["pause", "resume"] {
-        let said = ask(&format!("agent {verb} nosuch")).ends_with(1);
-        said.saying(&wording_with("agent.unknown-schedule", &[&"nosuch"]))
+        let output = run_with_config(&format!("agent {verb} nosuch")).ends_with(1);
+        output
+            .saying(&wording_with("agent.unknown-schedule", &[&"nosuch"]))
             .saying(&wording_with("agent.known-schedules", &[&"often"]));
     }
-    ask("agent resume often").ends_with(3).saying(wording("resume.not-paused"));
-    let said = ask("agent pause often").ok().saying(wording("pause.this-agent"));
-    assert_eq!(said.stdout_text().trim(), "often");
-    ask("agent pause often").ends_with(3).saying(wording("pause.already-paused"));
-    ask("agent pause").ends_with(3).saying(wording("pause.every-schedule-already-paused"));
-    ask("agent resume").ok();
+
+    run_with_config("agent resume often").ends_with(3).saying(wording("resume.not-paused"));
+    let output = run_with_config("agent pause often").ok().saying(wording("pause.this-agent"));
+    assert_eq!(output.stdout_text().trim(), "often");
+    run_with_config("agent pause often").ends_with(3).saying(wording("pause.already-paused"));
+    run_with_config("agent pause")
+        .ends_with(3)
+        .saying(wording("pause.every-schedule-already-paused"));
+    run_with_config("agent resume").ok();
     agent.kill();
 }
 
-/// The error on stderr is one JSON object of the schema, and agrees with the exit code.
+/// Asserts that the last line of stderr is a valid JSON error that matches the exit code, and that
+/// stdout is empty.
 #[track_caller]
-fn assert_json_error(said: &Said, words: &str) {
-    let last = said.stderr.lines().last().unwrap_or_default();
+fn assert_json_error(output: &Said, command_line: &str) {
+    let last_line = output.stderr.lines().last().unwrap_or_default();
     let error: serde_json::Value =
-        serde_json::from_str(last).unwrap_or_else(|_| panic!("{words}: {said:?}"));
+        serde_json::from_str(last_line).unwrap_or_else(|_| panic!("{command_line}: {output:?}"));
     assert_valid(&error);
-    assert_eq!(error["schema"], "etcdr/error/v1", "{words}");
-    assert_eq!(error["exit_code"], said.code, "{words}");
-    assert!(error["error"].as_str().is_some_and(|text| !text.is_empty()), "{words}: {error}");
-    assert!(said.stdout.is_empty(), "{words}: {said:?}");
+    assert_eq!(error["schema"], "etcdr/error/v1", "{command_line}");
+    assert_eq!(error["exit_code"], output.code, "{command_line}");
+    assert!(
+        error["error"].as_str().is_some_and(|text| !text.is_empty()),
+        "{command_line}: {error}"
+    );
+    assert!(output.stdout.is_empty(), "{command_line}: {output:?}");
 }
+
+/// The subcommands whose errors are checked in JSON format.
+const SUBCOMMANDS: &[&str] = &[
+    "init",
+    "key list",
+    "key test",
+    "keygen",
+    "snapshot save",
+    "snapshot list",
+    "snapshot show",
+    "snapshot export",
+    "snapshot import",
+    "snapshot hold",
+    "snapshot delete",
+    "snapshot status",
+    "snapshot restore",
+    "stream status",
+    "stream history",
+    "stream fold",
+    "timeline",
+    "verify",
+    "inspect",
+    "audit",
+    "prune",
+    "restore",
+    "agent",
+    "agent pause",
+    "agent resume",
+    "agent defragment",
+    "config check",
+    "config example",
+    "config schema",
+    "config show",
+    "status",
+    "demo",
+    "completions",
+    "version",
+    "help",
+];
 
 #[test]
 #[ignore = "extended: slow"]
-fn every_command_has_its_errors_as_json_where_json_is_asked_for() {
-    let (place, _) = place_with_snapshot(versions::newest());
-    std::fs::write(place.path("broken.yaml"), "repositry: {}\n").unwrap();
-    let verbs = [
-        "init",
-        "key list",
-        "key test",
-        "keygen",
-        "snapshot save",
-        "snapshot list",
-        "snapshot show",
-        "snapshot export",
-        "snapshot import",
-        "snapshot hold",
-        "snapshot delete",
-        "snapshot status",
-        "snapshot restore",
-        "stream status",
-        "stream history",
-        "stream fold",
-        "timeline",
-        "verify",
-        "inspect",
-        "audit",
-        "prune",
-        "restore",
-        "agent",
-        "agent pause",
-        "agent resume",
-        "agent defragment",
-        "config check",
-        "config example",
-        "config schema",
-        "config show",
-        "status",
-        "demo",
-        "completions",
-        "version",
-        "help",
-    ];
-    let classes = [
-        // What clap does not understand, and what it does.
+fn every_command_prints_errors_as_json_when_json_output_is_requested() {
+    let (backup, _) = place_with_snapshot(versions::newest());
+    std::fs::write(backup.path("broken.yaml"), "repositry: {}\n").unwrap();
+    let templates = [
+        // Unknown flags, and an invalid value for a known flag.
         ("VERB --nosuch -o json", 2),
         ("-o json VERB --nosuch", 2),
         ("VERB --output=json --cluster not/a/name", 2),
     ];
-    for verb in verbs {
-        for (class, code) in classes {
-            let words = class.replace("VERB", verb);
-            let said = place.run(&words.split(' ').collect::<Vec<_>>());
-            assert_eq!(said.code, code, "{words}: {said:?}");
-            assert_json_error(&said, &words);
+
+    for subcommand in SUBCOMMANDS {
+        for (template, code) in templates {
+            let command_line = template.replace("VERB", subcommand);
+            let output = backup.run(&command_line.split(' ').collect::<Vec<_>>());
+            assert_eq!(output.code, code, "{command_line}: {output:?}");
+            assert_json_error(&output, &command_line);
         }
     }
-    for (words, code) in [
+
+    for (command_line, code) in [
         ("verify nosuch -o json", 2),
         ("nosuch -ojson", 2),
         ("-qo json snapshot", 2),
@@ -184,8 +202,8 @@ fn every_command_has_its_errors_as_json_where_json_is_asked_for() {
         ("init -o json --no-encryption --recipient age1x", 2),
         ("snapshot delete latest -o json", 2),
     ] {
-        let said = place.run(&words.split(' ').collect::<Vec<_>>());
-        assert_eq!(said.code, code, "{words}: {said:?}");
-        assert_json_error(&said, words);
+        let output = backup.run(&command_line.split(' ').collect::<Vec<_>>());
+        assert_eq!(output.code, code, "{command_line}: {output:?}");
+        assert_json_error(&output, command_line);
     }
 }

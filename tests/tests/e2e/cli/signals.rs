@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM are obeyed within a second: every verb, whatever it waits for or computes.
+//! Tests that every command exits within a second of SIGINT or SIGTERM, even while it is waiting.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,11 +10,12 @@ use etcdr_tests::source::Source;
 use etcdr_tests::versions;
 use hyper::{Method, StatusCode};
 
-/// One second, and what a busy machine takes to start and reap processes.
-const LIMIT: Duration = Duration::from_millis(1500);
+/// The time limit for exiting after a signal: one second, plus the time that a busy host needs to
+/// start and reap processes.
+const MAX_EXIT_TIME: Duration = Duration::from_millis(1500);
 
-/// A command, and parts of the keys at which the store stops answering.
-const WAITING: [(&[&str], &[&str]); 16] = [
+/// Commands, each with the fragments of the object keys at which the storage backend hangs.
+const HANG_CASES: [(&[&str], &[&str]); 16] = [
     (&["init", "--recipient", "{recipient}", "--repository", "{other}"], &["etcdr.json"]),
     (&["snapshot", "list"], &["etcdr.json"]),
     (&["snapshot", "show", "latest"], &["etcdr.json", "/manifests/"]),
@@ -33,77 +34,106 @@ const WAITING: [(&[&str], &[&str]); 16] = [
     (&["restore", "latest", "--rebuild", "--name", "m", "--data-dir", "{out}"], &["/images/"]),
 ];
 
+/// Starts an S3 server that hangs, and sets `is_hanging`, as soon as it receives a request whose
+/// path contains the fragment in `hang_at`.
+fn start_hanging_s3(
+    hang_at: &Arc<Mutex<Option<&'static str>>>,
+    is_hanging: &Arc<AtomicBool>,
+) -> S3 {
+    let rule_hang_at = Arc::clone(hang_at);
+    let rule_is_hanging = Arc::clone(is_hanging);
+    let server_quirks: Arc<Mutex<Option<Arc<etcdr_tests::quirks::Quirks>>>> = Arc::default();
+    let rule_quirks = Arc::clone(&server_quirks);
+    let rule: Rule = Arc::new(move |_: &Method, path: &str| {
+        if rule_hang_at.lock().unwrap().is_some_and(|fragment| path.contains(fragment)) {
+            if let Some(quirks) = &*rule_quirks.lock().unwrap() {
+                quirks.is_frozen.store(true, Ordering::Relaxed);
+            }
+            rule_is_hanging.store(true, Ordering::Relaxed);
+        }
+        None::<StatusCode>
+    });
+
+    let s3 = S3::start_with(rule, None);
+    *server_quirks.lock().unwrap() = Some(Arc::clone(&s3.quirks));
+    s3
+}
+
+fn fill_placeholders(word: &str, placeholders: &[(&str, &String)]) -> String {
+    let mut word = word.to_owned();
+    for (name, value) in placeholders {
+        word = word.replace(name, value);
+    }
+    word
+}
+
 mod timing {
     use super::*;
 
     #[test]
     #[ignore = "extended: slow"]
-    fn a_command_whose_store_hangs_ends_within_a_second_of_a_signal() {
-        let wanted: Arc<Mutex<Option<&'static str>>> = Arc::default();
-        let reached = Arc::new(AtomicBool::new(false));
-        let (at, seen) = (Arc::clone(&wanted), Arc::clone(&reached));
-        let frozen: Arc<Mutex<Option<Arc<etcdr_tests::quirks::Quirks>>>> = Arc::default();
-        let freeze = Arc::clone(&frozen);
-        let rule: Rule = Arc::new(move |_: &Method, path: &str| {
-            if at.lock().unwrap().is_some_and(|part| path.contains(part)) {
-                if let Some(quirks) = &*freeze.lock().unwrap() {
-                    quirks.is_frozen.store(true, Ordering::Relaxed);
-                }
-                seen.store(true, Ordering::Relaxed);
-            }
-            None::<StatusCode>
-        });
-        let s3 = S3::start_with(rule, None);
-        *frozen.lock().unwrap() = Some(Arc::clone(&s3.quirks));
-        let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
+    fn command_exits_within_a_second_of_a_signal_while_storage_hangs() {
+        let hang_at: Arc<Mutex<Option<&'static str>>> = Arc::default();
+        let is_hanging = Arc::new(AtomicBool::new(false));
+        let s3 = start_hanging_s3(&hang_at, &is_hanging);
+
+        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
         let file = Source::of(versions::newest()).file.display().to_string();
-        let id = place.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
-        let (out, recipient) = (place.path("out"), place.recipient());
-        let other = format!("{}-other", s3.url());
-        let names = [
+        let id = backup.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
+        let output_path = backup.path("out");
+        let recipient = backup.recipient();
+        let other_url = format!("{}-other", s3.url());
+        let placeholders = [
             ("{file}", &file),
             ("{id}", &id),
-            ("{out}", &out),
+            ("{out}", &output_path),
             ("{recipient}", &recipient),
-            ("{other}", &other),
+            ("{other}", &other_url),
         ];
+
         let signals = ["INT", "TERM"].into_iter().cycle();
-        let cases =
-            WAITING.iter().flat_map(|(args, parts)| parts.iter().map(move |part| (args, part)));
-        for (number, ((args, part), signal)) in cases.zip(signals).enumerate() {
-            // What an earlier command has read is asked for again.
-            let cache = place.path(&format!("cache-{number}"));
-            place.set("XDG_CACHE_HOME", &cache);
-            let filled = args.iter().map(|word| {
-                names
-                    .iter()
-                    .fold((*word).to_owned(), |word, (name, value)| word.replace(name, value))
-            });
-            let filled: Vec<String> = filled.collect();
-            reached.store(false, Ordering::Relaxed);
-            *wanted.lock().unwrap() = Some(part);
-            let mut running = place.spawn(&filled.iter().map(String::as_str).collect::<Vec<_>>());
-            let began = Instant::now();
-            while !reached.load(Ordering::Relaxed) {
-                let waited = began.elapsed() < Duration::from_secs(20);
+        let cases = HANG_CASES
+            .iter()
+            .flat_map(|(args, fragments)| fragments.iter().map(move |fragment| (args, fragment)));
+        for (number, ((args, fragment), signal)) in cases.zip(signals).enumerate() {
+            // Use an empty cache, so that the command requests objects that earlier commands read.
+            let cache = backup.path(&format!("cache-{number}"));
+            backup.set("XDG_CACHE_HOME", &cache);
+            let filled: Vec<String> =
+                args.iter().map(|word| fill_placeholders(word, &placeholders)).collect();
+
+            is_hanging.store(false, Ordering::Relaxed);
+            *hang_at.lock().unwrap() = Some(fragment);
+            let mut running = backup.spawn(&filled.iter().map(String::as_str).collect::<Vec<_>>());
+            let start = Instant::now();
+            while !is_hanging.load(Ordering::Relaxed) {
+                let is_in_time = start.elapsed() < Duration::from_secs(20);
                 assert!(
-                    waited && running.alive(),
-                    "{args:?} never asks for {part}: {}",
+                    is_in_time && running.alive(),
+                    "{args:?} never asks for {fragment}: {}",
                     running.log()
                 );
                 std::thread::sleep(Duration::from_millis(5));
             }
-            // What follows the request is under way.
+
+            // Give the command time to start the work that follows the request.
             std::thread::sleep(Duration::from_millis(100));
-            let signalled = Instant::now();
+            let signaled_at = Instant::now();
             running.signal(signal);
             let code = running.wait();
-            let took = signalled.elapsed();
-            assert_eq!(code, 130, "{args:?} at {part}: {}", running.log());
-            assert!(took < LIMIT, "{args:?} at {part}: {took:?} after {signal}");
-            *wanted.lock().unwrap() = None;
+            let exit_time = signaled_at.elapsed();
+            assert_eq!(code, 130, "{args:?} at {fragment}: {}", running.log());
+            assert!(
+                exit_time < MAX_EXIT_TIME,
+                "{args:?} at {fragment}: {exit_time:?} after {signal}"
+            );
+
+            *hang_at.lock().unwrap() = None;
             s3.quirks.is_frozen.store(false, Ordering::Relaxed);
-            assert!(!std::path::Path::new(&out).exists(), "{args:?} at {part} left something");
+            assert!(
+                !std::path::Path::new(&output_path).exists(),
+                "{args:?} at {fragment} left something"
+            );
         }
     }
 }
