@@ -1,6 +1,7 @@
-//! Repositories that earlier versions wrote open whole: each snapshot, each archived change, and
-//! what stands beside them. `tests/repositories` has them as they were written, each with the keys
-//! that were made for it.
+//! Tests that repositories written by earlier versions remain fully usable, including every
+//! snapshot, archived change and auxiliary object.
+//!
+//! `tests/repositories` contains these repositories unmodified, each with its own keys.
 
 mod local_state;
 
@@ -20,36 +21,38 @@ use etcdr_tests::wording::wording;
 
 use crate::{boot, hash_of, one_member, restore};
 
-/// A repository as an earlier version left it. The hashes are what that version computed, and for
-/// the newest one also what the live member had answered.
-pub(crate) struct Written {
-    folder: &'static str,
-    /// Each moment that can be restored, and its HashKV.
-    moments: &'static [(&'static str, u32)],
-    snapshots: u64,
-    /// Snapshots that a prune had deleted.
-    deleted: u64,
-    /// The snapshot that somebody holds.
-    held: &'static str,
+/// A repository that an earlier version wrote, and its expected contents.
+///
+/// The hashes were computed by that version. The newest hash also matched the live member's.
+pub(crate) struct ArchivedRepository {
+    /// The name of the directory under `tests/repositories`.
+    dir_name: &'static str,
+    /// The name and HashKV of each recovery point, oldest first.
+    recovery_points: &'static [(&'static str, u32)],
+    snapshot_count: u64,
+    /// The number of snapshots that were deleted by a prune.
+    pruned_count: u64,
+    /// The ID of the snapshot that has a hold.
+    held_id: &'static str,
 }
 
-const WRITTEN: [Written; 3] = [
-    // Signed, with the claims of an agent, a hold, a prune and an audit.
-    Written {
-        folder: "snapshots",
-        moments: &[
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 3] = [
+    // Signed, with an agent's locks, a hold, a prune and an audit.
+    ArchivedRepository {
+        dir_name: "snapshots",
+        recovery_points: &[
             ("20261223T052042Z-r00000000000000000004-52f43d2e", 644_638_487),
             ("20261223T052044Z-r00000000000000000006-c4cda624", 1_269_675_255),
             ("latest", 3_006_836_465),
         ],
-        snapshots: 3,
-        deleted: 1,
-        held: "20261223T052042Z-r00000000000000000004-52f43d2e",
+        snapshot_count: 3,
+        pruned_count: 1,
+        held_id: "20261223T052042Z-r00000000000000000004-52f43d2e",
     },
     // Signed, with archived changes, a hold, a prune, and reports of an audit and a drill.
-    Written {
-        folder: "with-changes",
-        moments: &[
+    ArchivedRepository {
+        dir_name: "with-changes",
+        recovery_points: &[
             ("@r3", 2_643_294_859),
             ("@r4", 2_935_460_588),
             ("@r5", 183_820_458),
@@ -62,17 +65,18 @@ const WRITTEN: [Written; 3] = [
             ("@r12", 1_542_688_472),
             ("now", 183_292_374),
         ],
-        snapshots: 3,
-        deleted: 1,
-        held: "20261223T041527Z-r00000000000000000011-1af5786a",
+        snapshot_count: 3,
+        pruned_count: 1,
+        held_id: "20261223T041527Z-r00000000000000000011-1af5786a",
     },
     WITH_HOST_FILES,
 ];
 
-/// Signed, with archived changes, host files and key indexes. The hashes are the live member's.
-pub(crate) const WITH_HOST_FILES: Written = Written {
-    folder: "with-host-files",
-    moments: &[
+/// A signed repository with archived changes, host files and key indexes. Its hashes were reported
+/// by the live member.
+pub(crate) const WITH_HOST_FILES: ArchivedRepository = ArchivedRepository {
+    dir_name: "with-host-files",
+    recovery_points: &[
         ("20261226T012716Z-r00000000000000000021-2b048f86", 2_341_850_823),
         ("20261226T012720Z-r00000000000000000021-7f47dc59", 2_341_850_823),
         ("@r22", 3_390_494_965),
@@ -80,117 +84,132 @@ pub(crate) const WITH_HOST_FILES: Written = Written {
         ("@r24", 960_637_241),
         ("now", 4_007_475_742),
     ],
-    snapshots: 3,
-    deleted: 1,
-    held: "20261226T012716Z-r00000000000000000021-2b048f86",
+    snapshot_count: 3,
+    pruned_count: 1,
+    held_id: "20261226T012716Z-r00000000000000000021-2b048f86",
 };
 
-/// A place whose repository and keys are copies of what was written.
-pub(crate) fn opened(written: &Written) -> Backup {
-    let mut place = Backup::without_repository();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(written.folder);
-    let copied = command("cp").arg("-r").arg(folder).arg(place.path("written")).status();
-    assert!(copied.unwrap().success());
-    place.repository = format!("file://{}", place.path("written/repository"));
-    place.set("ETCDR_REPOSITORY", &place.repository.clone());
-    place.set("ETCDR_IDENTITY", &place.path("written/keys/identity.txt"));
-    place.set("ETCDR_CLUSTER", "prod");
-    place
+/// Returns a fixture that uses a copy of the archived repository and its keys.
+pub(crate) fn opened(archived: &ArchivedRepository) -> Backup {
+    let mut backup = Backup::without_repository();
+    let source_dir =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(archived.dir_name);
+    let copy_status = command("cp").arg("-r").arg(source_dir).arg(backup.path("written")).status();
+    assert!(copy_status.unwrap().success());
+
+    backup.repository = format!("file://{}", backup.path("written/repository"));
+    backup.set("ETCDR_REPOSITORY", &backup.repository.clone());
+    backup.set("ETCDR_IDENTITY", &backup.path("written/keys/identity.txt"));
+    backup.set("ETCDR_CLUSTER", "prod");
+    backup
 }
 
-/// Reads every row of every moment.
+/// Asserts that every recovery point passes semantic verification, which reads all of its records,
+/// and has the expected hash.
 #[track_caller]
-fn assert_whole(place: &Backup, written: &Written) {
-    let key = place.path("written/keys/signing.pub");
-    for (moment, hash) in written.moments {
-        let args = ["verify", moment, "--level", "semantic", "--public-key", &key];
-        let report = place.json(&args);
-        assert_eq!(report["ok"], true, "{} {moment}: {report:#}", written.folder);
-        let found = &report["contents"]["hash_kv"]["hash"];
-        assert_eq!(found, hash, "{} {moment}", written.folder);
+fn assert_all_recovery_points_verify(backup: &Backup, archived: &ArchivedRepository) {
+    let public_key = backup.path("written/keys/signing.pub");
+    for (recovery_point, hash) in archived.recovery_points {
+        let args = ["verify", recovery_point, "--level", "semantic", "--public-key", &public_key];
+        let report = backup.json(&args);
+        assert_eq!(report["ok"], true, "{} {recovery_point}: {report:#}", archived.dir_name);
+        let actual_hash = &report["contents"]["hash_kv"]["hash"];
+        assert_eq!(actual_hash, hash, "{} {recovery_point}", archived.dir_name);
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn every_moment_that_an_earlier_version_wrote_is_there() {
-    for written in &WRITTEN {
-        let place = opened(written);
-        let key = place.path("written/keys/signing.pub");
-        assert_whole(&place, written);
-        let (newest, hash) = written.moments.last().unwrap();
-        let more = ["--bump-revision", "0", "--public-key", &key];
-        let receipt = restore(&place, &[newest], &one_member(&place), &more);
-        assert_eq!(hash_of(&receipt).0, u64::from(*hash), "{}", written.folder);
-        let cluster = boot(versions::newest(), one_member(&place));
-        let found = cluster.hash_kv(cluster.revision())[0].0;
-        assert_eq!(found, u64::from(*hash), "{}", written.folder);
+fn every_recovery_point_of_an_earlier_version_verifies_and_the_newest_restores() {
+    for archived in &ARCHIVED_REPOSITORIES {
+        let backup = opened(archived);
+        let public_key = backup.path("written/keys/signing.pub");
+        assert_all_recovery_points_verify(&backup, archived);
+
+        let (newest, hash) = archived.recovery_points.last().unwrap();
+        let extra_args = ["--bump-revision", "0", "--public-key", &public_key];
+        let receipt = restore(&backup, &[newest], &one_member(&backup), &extra_args);
+        assert_eq!(hash_of(&receipt).0, u64::from(*hash), "{}", archived.dir_name);
+
+        let cluster = boot(versions::newest(), one_member(&backup));
+        let actual_hash = cluster.hash_kv(cluster.revision())[0].0;
+        assert_eq!(actual_hash, u64::from(*hash), "{}", archived.dir_name);
     }
 }
 
 #[test]
-fn a_repository_of_an_earlier_version_is_audited_pruned_and_written_on() {
-    for written in &WRITTEN {
-        let place = opened(written);
-        let audit = place.json(&["audit", "--level", "semantic", "--no-report"]);
-        assert_eq!(audit["verdict"], "good", "{}: {audit:#}", written.folder);
-        assert_eq!(audit["inventory"]["snapshots"], written.snapshots, "{}", written.folder);
-        assert_eq!(audit["inventory"]["pruned"], written.deleted, "{}", written.folder);
+fn repository_of_an_earlier_version_supports_audit_import_and_prune() {
+    for archived in &ARCHIVED_REPOSITORIES {
+        let backup = opened(archived);
+        let audit = backup.json(&["audit", "--level", "semantic", "--no-report"]);
+        assert_eq!(audit["verdict"], "good", "{}: {audit:#}", archived.dir_name);
+        assert_eq!(
+            audit["inventory"]["snapshots"], archived.snapshot_count,
+            "{}",
+            archived.dir_name
+        );
+        assert_eq!(audit["inventory"]["pruned"], archived.pruned_count, "{}", archived.dir_name);
 
-        // What is saved now stands beside what was there, and a prune keeps the held one.
+        // A new snapshot can be added to the old ones, and a prune keeps the held snapshot.
         let source = Source::of(versions::newest()).file.display().to_string();
-        place.run(&["snapshot", "import", &source]).ok();
-        place.run(&["prune", "--keep-last", "1"]).ok();
-        let kept = place.ids();
-        assert!(kept.iter().any(|id| id == written.held), "{}: {kept:?}", written.folder);
+        backup.run(&["snapshot", "import", &source]).ok();
+        backup.run(&["prune", "--keep-last", "1"]).ok();
+        let remaining_ids = backup.ids();
+        assert!(
+            remaining_ids.iter().any(|id| id == archived.held_id),
+            "{}: {remaining_ids:?}",
+            archived.dir_name
+        );
     }
 }
 
-/// Post-quantum recipients cannot share a file with others, so all are replaced at once.
+/// Post-quantum recipients cannot be mixed with other recipients, so all are replaced at once.
 #[test]
-fn what_an_earlier_version_wrote_goes_over_to_post_quantum_recipients() {
-    let written = &WRITTEN[1];
-    let mut place = opened(written);
-    place.set("ETCDR_SIGNING_KEY", &place.path("written/keys/signing.key"));
-    let [old, new, recipient] =
-        ["written/keys/identity.txt", "new/identity.txt", "new/recipient.txt"]
-            .map(|name| place.path(name));
-    place.run(&["keygen", "--post-quantum", "--dir", &place.path("new")]).ok();
-    let refused = place.run(&["key", "add", &recipient]).ends_with(12);
-    refused.saying(wording("key.mixed-recipient-types")).saying("etcdr key replace");
-    place.run(&["key", "replace", &recipient]).ok();
-    place.run(&["key", "rotate", "--identity", &old, "--identity", &new]).ok();
-    place.set("ETCDR_IDENTITY", &new);
-    assert_whole(&place, written);
+fn repository_of_an_earlier_version_migrates_to_post_quantum_recipients() {
+    let archived = &ARCHIVED_REPOSITORIES[1];
+    let mut backup = opened(archived);
+    backup.set("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
+    let old_identity = backup.path("written/keys/identity.txt");
+    let new_identity = backup.path("new/identity.txt");
+    let recipient = backup.path("new/recipient.txt");
+    backup.run(&["keygen", "--post-quantum", "--dir", &backup.path("new")]).ok();
+
+    let rejected = backup.run(&["key", "add", &recipient]).ends_with(12);
+    rejected.saying(wording("key.mixed-recipient-types")).saying("etcdr key replace");
+
+    backup.run(&["key", "replace", &recipient]).ok();
+    backup.run(&["key", "rotate", "--identity", &old_identity, "--identity", &new_identity]).ok();
+    backup.set("ETCDR_IDENTITY", &new_identity);
+    assert_all_recovery_points_verify(&backup, archived);
 }
 
 #[test]
 fn host_files_of_an_earlier_version_are_exported() {
-    let place = opened(&WITH_HOST_FILES);
-    place.run(&["snapshot", "export", "latest", "--files", &place.path("host")]).ok();
+    let backup = opened(&WITH_HOST_FILES);
+    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("host")]).ok();
 
-    let key = place.dir().join("host/etc/kubernetes/pki/ca.key");
+    let key = backup.dir().join("host/etc/kubernetes/pki/ca.key");
     assert_eq!(fs::read_to_string(&key).unwrap(), "not a real CA key\n");
     assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let manifest = fs::read_to_string(place.path("host/etc/kubernetes/manifests/etcd.yaml"));
+    let manifest = fs::read_to_string(backup.path("host/etc/kubernetes/manifests/etcd.yaml"));
     assert!(manifest.unwrap().contains("--name=cp1"));
 }
 
 /// `snapshot get` falls back to a full scan when it cannot read an index, so the index is also
 /// searched directly.
 #[test]
-fn the_key_index_of_an_earlier_version_is_searched() {
+fn key_index_of_an_earlier_version_is_searchable() {
     const KEY: &str = "/registry/secrets/shop/db";
-    let place = opened(&WITH_HOST_FILES);
-    assert_eq!(place.run(&["snapshot", "get", "latest", KEY]).ok().stdout, b"indexed");
+    let backup = opened(&WITH_HOST_FILES);
+    assert_eq!(backup.run(&["snapshot", "get", "latest", KEY]).ok().stdout, b"indexed");
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let image = runtime.block_on(async {
-        let location = place.repository.parse().unwrap();
+        let location = backup.repository.parse().unwrap();
         let repository = Repository::open(&location, &StoreOptions::default()).await.unwrap();
-        let id = WITH_HOST_FILES.held.parse().unwrap();
+        let id = WITH_HOST_FILES.held_id.parse().unwrap();
         let loaded = repository.manifest(&"prod".parse().unwrap(), &id).await.unwrap();
-        let identities = Identities::read(&[place.path("written/keys/identity.txt")]).unwrap();
+        let identities = Identities::read(&[backup.path("written/keys/identity.txt")]).unwrap();
         repository.open_image(&loaded.manifest.image, &identities).await.unwrap()
     });
 
