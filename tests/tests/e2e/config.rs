@@ -1,5 +1,7 @@
-//! Every key of the configuration has an effect that somebody can observe. The table names for each
-//! key what runs and what is seen, and a key without a row fails.
+//! Tests that every configuration key has an observable effect.
+//!
+//! A table lists, for each key, the commands that read it and the check that observes its effect.
+//! A key that is missing from the table fails the tests.
 
 mod agent;
 mod capture;
@@ -24,204 +26,227 @@ use etcdr_tests::process::Said;
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
-/// How the effect of a key is observed.
-enum Seen {
-    /// Here, by a run with the key and one without.
-    Here(fn(&Stage)),
-    /// By the test of this name.
-    By(&'static str),
+/// The check that observes the effect of a configuration key.
+enum EffectCheck {
+    /// A function in this module, which typically compares runs with and without the key.
+    Inline(fn(&ConfigFixture)),
+    /// The name of a test function elsewhere in the workspace that covers the key.
+    CoveredBy(&'static str),
 }
-use Seen::{By, Here};
+use EffectCheck::{CoveredBy, Inline};
 
-/// Key, what obeys it, how that is seen.
-type Row = (&'static str, &'static str, Seen);
+/// A configuration key, the commands that read it, and the check of its effect.
+type KeyCase = (&'static str, &'static str, EffectCheck);
 
-fn rows() -> Vec<Row> {
-    let care = [drills::rows(), agent::rows(), node::rows(), stream::rows()];
-    [etcd::rows(), repository::rows(), capture::rows()].into_iter().chain(care).flatten().collect()
+fn all_cases() -> Vec<KeyCase> {
+    let agent_cases = [drills::cases(), agent::cases(), node::cases(), stream::cases()];
+    let backup_cases = [etcd::cases(), repository::cases(), capture::cases()];
+    backup_cases.into_iter().chain(agent_cases).flatten().collect()
 }
 
-/// All keys of the schema that hold a value.
-fn keys() -> BTreeSet<String> {
-    fn walk(root: &Value, schema: &Value, path: &str, found: &mut BTreeSet<String>) {
+/// Returns the dotted paths of all leaf keys in the configuration's JSON Schema.
+fn schema_keys() -> BTreeSet<String> {
+    fn collect_keys(root: &Value, schema: &Value, path: &str, keys: &mut BTreeSet<String>) {
+        // Follow references until the schema describes the value itself.
         let mut schema = schema;
         loop {
-            let any = schema["anyOf"].as_array().and_then(|all| all.first());
-            let reference = schema["$ref"].as_str().and_then(|at| at.strip_prefix('#'));
-            match (reference, any) {
-                (Some(at), _) => schema = root.pointer(at).unwrap(),
-                (None, Some(one)) if one.get("$ref").is_some() => schema = one,
+            let first_alternative =
+                schema["anyOf"].as_array().and_then(|alternatives| alternatives.first());
+            let reference = schema["$ref"].as_str().and_then(|pointer| pointer.strip_prefix('#'));
+            match (reference, first_alternative) {
+                (Some(pointer), _) => schema = root.pointer(pointer).unwrap(),
+                (None, Some(alternative)) if alternative.get("$ref").is_some() => {
+                    schema = alternative;
+                }
                 _ => break,
             }
         }
-        let dot = |name: &str| if path.is_empty() { name.into() } else { format!("{path}.{name}") };
+
+        let child_path =
+            |name: &str| if path.is_empty() { name.into() } else { format!("{path}.{name}") };
         if let Some(fields) = schema["properties"].as_object() {
-            fields.iter().for_each(|(name, inner)| walk(root, inner, &dot(name), found));
+            for (name, field_schema) in fields {
+                collect_keys(root, field_schema, &child_path(name), keys);
+            }
         } else if schema["items"].get("$ref").is_some() {
-            walk(root, &schema["items"], &format!("{path}[]"), found);
+            collect_keys(root, &schema["items"], &format!("{path}[]"), keys);
         } else {
-            found.insert(path.to_owned());
+            keys.insert(path.to_owned());
         }
     }
+
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../schemas/json/config.v1.json");
     let schema: Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
-    let mut found = BTreeSet::new();
-    walk(&schema, &schema, "", &mut found);
-    found
+    let mut keys = BTreeSet::new();
+    collect_keys(&schema, &schema, "", &mut keys);
+    keys
 }
 
 #[test]
-fn every_key_of_the_schema_has_a_row_and_every_row_a_key() {
-    let rows: Vec<Row> = rows();
-    let named: BTreeSet<String> = rows.iter().map(|(key, ..)| (*key).to_owned()).collect();
-    assert_eq!(named.len(), rows.len(), "a key has two rows");
-    let keys = keys();
+fn table_lists_every_schema_key_once_and_names_existing_tests() {
+    let cases: Vec<KeyCase> = all_cases();
+    let covered_keys: BTreeSet<String> = cases.iter().map(|(key, ..)| (*key).to_owned()).collect();
+    assert_eq!(covered_keys.len(), cases.len(), "a key has two rows");
+
+    let keys = schema_keys();
     assert!(keys.contains("schedules[].cron") && keys.contains("capture.spool.max_size"));
-    assert_eq!(keys, named);
+    assert_eq!(keys, covered_keys);
+
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut sources = String::new();
-    for part in ["schemas", "node", "repository", "operations", "agent", "tests"] {
-        for file in files_under(&root.join(part)).iter().filter(|file| file.ends_with(".rs")) {
-            sources.push_str(&std::fs::read_to_string(root.join(part).join(file)).unwrap());
+    for crate_dir in ["schemas", "node", "repository", "operations", "agent", "tests"] {
+        for file in files_under(&root.join(crate_dir)).iter().filter(|file| file.ends_with(".rs")) {
+            sources.push_str(&std::fs::read_to_string(root.join(crate_dir).join(file)).unwrap());
         }
     }
-    for (key, _, seen) in rows {
-        let By(name) = seen else { continue };
+    for (key, _, check) in cases {
+        let CoveredBy(name) = check else { continue };
         assert!(sources.contains(&format!("fn {name}(")), "{key}: there is no test {name}");
     }
 }
 
-/// Shows the effect of each key. A test for each part of the table: they run side by side.
-fn have_effects(rows: Vec<Row>) {
-    let stage = Stage::new();
-    for (key, who, seen) in rows {
-        if let Here(case) = seen {
-            eprintln!("{key}: {who}");
-            case(&stage);
+/// Runs the inline checks of `cases`. The table is split across several tests so that they can run
+/// in parallel.
+fn check_effects(cases: Vec<KeyCase>) {
+    let fixture = ConfigFixture::new();
+    for (key, commands, check) in cases {
+        if let Inline(run_check) = check {
+            eprintln!("{key}: {commands}");
+            run_check(&fixture);
         }
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn keys_of_etcd_and_the_store_have_their_effect() {
-    have_effects([etcd::rows(), repository::rows()].into_iter().flatten().collect());
+fn etcd_and_repository_keys_take_effect() {
+    check_effects([etcd::cases(), repository::cases()].into_iter().flatten().collect());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn keys_of_captures_have_their_effect() {
-    have_effects(capture::rows());
+fn capture_keys_take_effect() {
+    check_effects(capture::cases());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn keys_of_drills_and_the_stream_have_their_effect() {
-    have_effects([drills::rows(), stream::rows()].into_iter().flatten().collect());
+fn drill_and_stream_keys_take_effect() {
+    check_effects([drills::cases(), stream::cases()].into_iter().flatten().collect());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn keys_of_agents_and_nodes_have_their_effect() {
-    have_effects([agent::rows(), node::rows()].into_iter().flatten().collect());
+fn agent_and_node_keys_take_effect() {
+    check_effects([agent::cases(), node::cases()].into_iter().flatten().collect());
 }
 
-/// A cluster, a repository, and a configuration that leads to both. Nothing is in the environment.
-struct Stage {
-    place: Backup,
+/// A cluster and a repository that commands can find only through a configuration file, because the
+/// corresponding environment variables are unset.
+struct ConfigFixture {
+    backup: Backup,
     cluster: Cluster,
 }
 
-impl Stage {
+impl ConfigFixture {
     fn new() -> Self {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+        let mut backup = Backup::new();
+        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
         etcdr_tests::workload::write_bulk(&cluster, 7, 12);
-        place.unset("ETCDR_REPOSITORY");
-        place.unset("ETCDR_IDENTITY");
-        Self { place, cluster }
+        backup.unset("ETCDR_REPOSITORY");
+        backup.unset("ETCDR_IDENTITY");
+        Self { backup, cluster }
     }
 
-    /// Runs a command with the configuration of the stage, changed by `patch`.
+    /// Runs `etcdr` with the base configuration merged with `patch`.
     fn run(&self, patch: Value, args: &[&str]) -> Said {
-        self.place.run(&[&["--config", &self.file(patch)], args].concat())
+        self.backup.run(&[&["--config", &self.write_config(patch)], args].concat())
     }
 
+    /// Runs `etcdr snapshot save` with the base configuration merged with `patch`.
     fn save(&self, patch: Value) -> Said {
         self.run(patch, &["snapshot", "save"])
     }
 
-    fn json(&self, patch: Value, args: &[&str]) -> Value {
-        let said = self.run(patch, &[args, &["--output", "json"]].concat());
-        assert!(matches!(said.code, 0 | 3), "{said:?}");
-        said.json()
+    /// Runs `etcdr` like [`Self::run`] and returns its JSON report. Panics if the command fails,
+    /// but accepts warnings.
+    fn run_json(&self, patch: Value, args: &[&str]) -> Value {
+        let output = self.run(patch, &[args, &["--output", "json"]].concat());
+        assert!(matches!(output.code, 0 | 3), "{output:?}");
+        output.json()
     }
 
-    fn file(&self, patch: Value) -> String {
+    /// Writes the base configuration merged with `patch` to a file, and returns the file's path.
+    fn write_config(&self, patch: Value) -> String {
         let mut config = json!({
             "etcd": {"endpoint": self.cluster.endpoint()},
-            "repository": {"url": self.place.repository},
+            "repository": {"url": self.backup.repository},
         });
         merge(&mut config, patch);
-        let file = self.place.path("case.yaml");
+        let file = self.backup.path("case.yaml");
         std::fs::write(&file, config.to_string()).unwrap();
         file
     }
 
-    fn text(&self, name: &str, text: &str) -> String {
-        let file = self.place.path(name);
+    /// Writes `text` to the file `name` in the temporary directory, and returns the file's path.
+    fn write_file(&self, name: &str, text: &str) -> String {
+        let file = self.backup.path(name);
         std::fs::write(&file, text).unwrap();
         file
     }
 }
 
-fn merge(into: &mut Value, patch: Value) {
-    match (into, patch) {
-        (Value::Object(into), Value::Object(patch)) => {
+/// Merges `patch` into `target`. Objects are merged recursively, and other values are replaced.
+fn merge(target: &mut Value, patch: Value) {
+    match (target, patch) {
+        (Value::Object(target), Value::Object(patch)) => {
             for (name, value) in patch {
-                merge(into.entry(name).or_insert(Value::Null), value);
+                merge(target.entry(name).or_insert(Value::Null), value);
             }
         }
-        (into, patch) => *into = patch,
+        (target, patch) => *target = patch,
     }
 }
 
-/// A listener that answers every request with this text, or never, and counts.
-struct Answering {
+/// An HTTP server that counts requests and either sends a generated response or never responds.
+struct StubHttpServer {
     address: String,
-    asked: Arc<AtomicUsize>,
+    request_count: Arc<AtomicUsize>,
 }
 
-impl Answering {
-    /// `body` gets the number of the request.
-    fn with(body: Option<fn(usize) -> String>) -> Self {
+impl StubHttpServer {
+    /// Starts the server. `body` generates each response from the zero-based request number. With
+    /// `None`, the server accepts connections but never responds.
+    fn start(body: Option<fn(usize) -> String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let asked = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&asked);
+        let request_count = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&request_count);
+
         thread::spawn(move || {
-            let mut silent = Vec::new();
+            let mut open_connections = Vec::new();
             for mut stream in listener.incoming().flatten() {
-                let number = count.fetch_add(1, Ordering::SeqCst);
+                let request_number = counter.fetch_add(1, Ordering::SeqCst);
                 let Some(body) = body else {
-                    silent.push(stream);
+                    open_connections.push(stream);
                     continue;
                 };
+
                 let _ = stream.read(&mut [0; 4096]);
-                let text = body(number);
+                let text = body(request_number);
                 let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nConnection: close\r\n";
                 let length = text.len();
                 let _ = write!(stream, "{head}Content-Length: {length}\r\n\r\n{text}");
             }
         });
-        Self { address, asked }
+        Self { address, request_count }
     }
 
     fn url(&self) -> String {
         format!("http://{}/metrics", self.address)
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::SeqCst)
+    fn request_count(&self) -> usize {
+        self.request_count.load(Ordering::SeqCst)
     }
 }

@@ -1,4 +1,5 @@
-//! Keys of `capture`, as `snapshot save` obeys them.
+//! Cases for the `capture`, `agreement` and `files` configuration keys, checked with `snapshot
+//! save`.
 
 use std::time::{Duration, Instant};
 
@@ -7,85 +8,97 @@ use etcdr_tests::fleet::until;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
-use super::{Answering, By, Here, Row, Stage};
+use super::{ConfigFixture, CoveredBy, Inline, KeyCase, StubHttpServer};
 
-const SAVE: &str = "snapshot save";
+const SAVE_COMMAND: &str = "snapshot save";
 
-pub(super) fn rows() -> Vec<Row> {
+pub(super) fn cases() -> Vec<KeyCase> {
     vec![
-        ("files", SAVE, By("files_are_saved_copied_rotated_and_deleted_with_their_snapshot")),
-        ("capture.rate_limit", SAVE, Here(rate_limit)),
-        ("capture.max_hold", SAVE, Here(max_hold)),
-        ("capture.max_lag", SAVE, By("a_member_that_is_behind_is_chosen_last")),
-        ("capture.spool.directory", SAVE, Here(spool)),
-        ("capture.spool.max_size", SAVE, By("a_spool_is_as_the_configuration_says")),
-        ("capture.back_off.enabled", SAVE, Here(back_off_enabled)),
-        ("capture.back_off.wal_fsync", SAVE, Here(back_off_fsync)),
-        ("capture.back_off.latency", SAVE, Here(back_off_latency)),
-        ("capture.back_off.every", SAVE, Here(back_off_every)),
+        (
+            "files",
+            SAVE_COMMAND,
+            CoveredBy("files_are_saved_copied_rotated_and_deleted_with_their_snapshot"),
+        ),
+        ("capture.rate_limit", SAVE_COMMAND, Inline(check_rate_limit)),
+        ("capture.max_hold", SAVE_COMMAND, Inline(check_max_hold)),
+        ("capture.max_lag", SAVE_COMMAND, CoveredBy("a_member_that_is_behind_is_chosen_last")),
+        ("capture.spool.directory", SAVE_COMMAND, Inline(check_spool)),
+        ("capture.spool.max_size", SAVE_COMMAND, CoveredBy("a_spool_is_as_the_configuration_says")),
+        ("capture.back_off.enabled", SAVE_COMMAND, Inline(check_back_off_enabled)),
+        ("capture.back_off.wal_fsync", SAVE_COMMAND, Inline(check_back_off_fsync)),
+        ("capture.back_off.latency", SAVE_COMMAND, Inline(check_back_off_latency)),
+        ("capture.back_off.every", SAVE_COMMAND, Inline(check_back_off_interval)),
         (
             "capture.back_off.max_pause",
-            SAVE,
-            By("a_pause_ends_when_the_member_is_well_and_the_stream_gets_on_between_two"),
+            SAVE_COMMAND,
+            CoveredBy("a_pause_ends_when_the_member_is_well_and_the_stream_gets_on_between_two"),
         ),
-        ("capture.retries", SAVE, Here(retries)),
-        ("capture.retry_pause", SAVE, Here(retries)),
-        ("capture.nice", SAVE, Here(nice)),
-        ("agreement.full_every", SAVE, By("an_etcd_that_keeps_no_hashes_is_compared_once_a_day")),
-        ("agreement.max_stall", SAVE, Here(agreement)),
-        ("agreement.window", SAVE, Here(agreement)),
-        ("agreement.time_zone", SAVE, By("the_window_is_in_its_time_zone")),
+        ("capture.retries", SAVE_COMMAND, Inline(check_retries)),
+        ("capture.retry_pause", SAVE_COMMAND, Inline(check_retries)),
+        ("capture.nice", SAVE_COMMAND, Inline(check_nice)),
+        (
+            "agreement.full_every",
+            SAVE_COMMAND,
+            CoveredBy("an_etcd_that_keeps_no_hashes_is_compared_once_a_day"),
+        ),
+        ("agreement.max_stall", SAVE_COMMAND, Inline(check_agreement)),
+        ("agreement.window", SAVE_COMMAND, Inline(check_agreement)),
+        ("agreement.time_zone", SAVE_COMMAND, CoveredBy("the_window_is_in_its_time_zone")),
     ]
 }
 
-/// 12 MiB are hashed in some 5 ms.
-fn agreement(stage: &Stage) {
-    let how = |agreement: Value| {
-        let report = stage.json(json!({"agreement": agreement}), &["snapshot", "save"]);
+/// Checks `agreement.max_stall` and `agreement.window`. Hashing the fixture's 12 MiB takes about 5
+/// ms, which exceeds a `max_stall` of 1 ms.
+fn check_agreement(fixture: &ConfigFixture) {
+    let comparison_method = |agreement: Value| {
+        let report = fixture.run_json(json!({"agreement": agreement}), &["snapshot", "save"]);
         report["manifest"]["agreement"]["how"].as_str().unwrap().to_owned()
     };
-    assert_eq!(how(json!({"full_every": 0})), "full");
-    assert_eq!(how(json!({"full_every": 0, "max_stall": "1ms"})), "none");
-    let always = json!({"full_every": 0, "max_stall": "1ms", "window": "* * * * *"});
-    assert_eq!(how(always), "full");
+
+    assert_eq!(comparison_method(json!({"full_every": 0})), "full");
+    assert_eq!(comparison_method(json!({"full_every": 0, "max_stall": "1ms"})), "none");
+    let with_open_window = json!({"full_every": 0, "max_stall": "1ms", "window": "* * * * *"});
+    assert_eq!(comparison_method(with_open_window), "full");
 }
 
-fn rate_limit(stage: &Stage) {
-    let began = Instant::now();
-    stage.save(json!({"capture": {"rate_limit": "6MiB"}})).ok();
-    // 12 MiB, of which some pass at once.
-    assert!(began.elapsed() > Duration::from_millis(1500), "{:?}", began.elapsed());
+fn check_rate_limit(fixture: &ConfigFixture) {
+    let start = Instant::now();
+    fixture.save(json!({"capture": {"rate_limit": "6MiB"}})).ok();
+    // The database has 12 MiB, part of which passes in the rate limiter's initial burst.
+    assert!(start.elapsed() > Duration::from_millis(1500), "{:?}", start.elapsed());
 }
 
-fn max_hold(stage: &Stage) {
+fn check_max_hold(fixture: &ConfigFixture) {
     let capture = json!({"rate_limit": "1MiB", "max_hold": "3s"});
-    let said = stage.save(json!({"capture": capture})).ends_with(1);
-    said.saying(wording("save.max-hold-exceeded"));
-    let file = stage.file(json!({"capture": capture}));
-    // A flag for the one leaves the other.
-    let fast = ["--config", &file, "snapshot", "save", "--rate-limit", "1GiB"];
-    stage.place.run(&fast).ok();
+    let output = fixture.save(json!({"capture": capture})).ends_with(1);
+    output.saying(wording("save.max-hold-exceeded"));
+
+    let file = fixture.write_config(json!({"capture": capture}));
+    // Overriding the rate limit with a flag leaves `max_hold` from the file in effect.
+    let fast_save_args = ["--config", &file, "snapshot", "save", "--rate-limit", "1GiB"];
+    fixture.backup.run(&fast_save_args).ok();
 }
 
-fn spool(stage: &Stage) {
+fn check_spool(fixture: &ConfigFixture) {
     let spool = json!({"directory": "/proc/no-such-folder"});
-    let said = stage.save(json!({"capture": {"spool": spool}})).ok();
-    said.saying("/proc/no-such-folder");
+    let output = fixture.save(json!({"capture": {"spool": spool}})).ok();
+    output.saying("/proc/no-such-folder");
 }
 
-/// Whether a save that is watched gives way, as its log says.
-fn gives_way(stage: &Stage, url: &str, back_off: Value) -> bool {
+/// Runs a save with the metrics at `url` and the given `back_off` settings. Returns `true` if the
+/// save logs that it paused for etcd.
+fn save_backs_off(fixture: &ConfigFixture, url: &str, back_off: Value) -> bool {
     let capture = json!({"rate_limit": "8MiB", "back_off": back_off});
-    let file = stage.file(json!({"etcd": {"metrics_url": url}, "capture": capture}));
-    let mut command = stage.place.command(&["--config", &file, "snapshot", "save"]);
+    let file = fixture.write_config(json!({"etcd": {"metrics_url": url}, "capture": capture}));
+    let mut command = fixture.backup.command(&["--config", &file, "snapshot", "save"]);
     command.env("ETCDR_LOG", "info");
-    let said = etcdr_tests::process::finish(&mut command, &[]).ok();
-    said.stderr.contains(wording("save.yields-to-etcd"))
+    let output = etcdr_tests::process::finish(&mut command, &[]).ok();
+    output.stderr.contains(wording("save.yields-to-etcd"))
 }
 
-/// A member whose fsyncs take seconds.
-fn slow_disk() -> Answering {
-    Answering::with(Some(|number| {
+/// Starts a metrics server that reports WAL fsyncs of several seconds.
+fn slow_disk_metrics() -> StubHttpServer {
+    StubHttpServer::start(Some(|number| {
         let name = "etcd_disk_wal_fsync_duration_seconds_bucket";
         format!(
             "{name}{{le=\"1\"}} 0\n{name}{{le=\"4\"}} {number}\n{name}{{le=\"+Inf\"}} {number}\n"
@@ -93,65 +106,74 @@ fn slow_disk() -> Answering {
     }))
 }
 
-fn back_off_enabled(stage: &Stage) {
+fn check_back_off_enabled(fixture: &ConfigFixture) {
     let back_off =
         |enabled: bool| json!({"enabled": enabled, "every": "10ms", "max_pause": "20ms"});
-    assert!(gives_way(stage, &slow_disk().url(), back_off(true)));
-    assert!(!gives_way(stage, &slow_disk().url(), back_off(false)));
+    assert!(save_backs_off(fixture, &slow_disk_metrics().url(), back_off(true)));
+    assert!(!save_backs_off(fixture, &slow_disk_metrics().url(), back_off(false)));
 }
 
-fn back_off_fsync(stage: &Stage) {
+fn check_back_off_fsync(fixture: &ConfigFixture) {
     let back_off = |limit: &str| json!({"wal_fsync": limit, "every": "10ms", "max_pause": "20ms"});
-    assert!(gives_way(stage, &slow_disk().url(), back_off("250ms")));
-    assert!(!gives_way(stage, &slow_disk().url(), back_off("1h")));
+    assert!(save_backs_off(fixture, &slow_disk_metrics().url(), back_off("250ms")));
+    assert!(!save_backs_off(fixture, &slow_disk_metrics().url(), back_off("1h")));
 }
 
-fn back_off_latency(stage: &Stage) {
-    let nobody = format!("http://127.0.0.1:{}/metrics", free_port());
+fn check_back_off_latency(fixture: &ConfigFixture) {
+    let unreachable_url = format!("http://127.0.0.1:{}/metrics", free_port());
     let back_off = |limit: &str| json!({"latency": limit, "every": "10ms", "max_pause": "20ms"});
-    assert!(gives_way(stage, &nobody, back_off("0")));
-    assert!(!gives_way(stage, &nobody, back_off("1h")));
+    assert!(save_backs_off(fixture, &unreachable_url, back_off("0")));
+    assert!(!save_backs_off(fixture, &unreachable_url, back_off("1h")));
 }
 
-fn back_off_every(stage: &Stage) {
-    let asked = |every: &str| {
-        let metrics = Answering::with(Some(|_| String::new()));
-        gives_way(stage, &metrics.url(), json!({"every": every}));
-        metrics.asked()
+fn check_back_off_interval(fixture: &ConfigFixture) {
+    let count_requests = |interval: &str| {
+        let metrics = StubHttpServer::start(Some(|_| String::new()));
+        save_backs_off(fixture, &metrics.url(), json!({"every": interval}));
+        metrics.request_count()
     };
-    let (often, rarely) = (asked("20ms"), asked("1h"));
-    assert!(often > rarely && rarely == 1, "{often} {rarely}");
+
+    let frequent = count_requests("20ms");
+    let rare = count_requests("1h");
+    assert!(frequent > rare && rare == 1, "{frequent} {rare}");
 }
 
-fn retries(stage: &Stage) {
-    let nobody = format!("http://127.0.0.1:{}", free_port());
-    for (pause, limits) in [("20ms", [20, 40]), ("1ms", [1, 2])] {
+fn check_retries(fixture: &ConfigFixture) {
+    let unreachable_url = format!("http://127.0.0.1:{}", free_port());
+    for (pause, limits_ms) in [("20ms", [20, 40]), ("1ms", [1, 2])] {
         let capture = json!({"retries": 2, "retry_pause": pause});
-        let settings = json!({"etcd": {"endpoint": nobody}, "capture": capture});
-        let said = stage.save(settings).ends_with(1);
-        let after: Vec<u64> = said
+        let settings = json!({"etcd": {"endpoint": unreachable_url}, "capture": capture});
+        let output = fixture.save(settings).ends_with(1);
+
+        let pauses_ms: Vec<u64> = output
             .stderr
             .lines()
             .filter_map(|line| line.split_once(wording("save.retry"))?.1.split("ms").next())
             .map(|number| number.parse().unwrap_or(0))
             .collect();
-        assert_eq!(after.len(), 2, "{said:?}");
-        assert!(after.iter().zip(limits).all(|(pause, limit)| *pause <= limit), "{said:?}");
+        assert_eq!(pauses_ms.len(), 2, "{output:?}");
+        assert!(
+            pauses_ms.iter().zip(limits_ms).all(|(pause, limit)| *pause <= limit),
+            "{output:?}"
+        );
     }
 }
 
-fn nice(stage: &Stage) {
-    let file = stage.file(json!({"capture": {"nice": 7, "rate_limit": "4MiB"}}));
-    let mut saving = stage.place.spawn(&["--config", &file, "snapshot", "save"]);
-    let tasks = format!("/proc/{}/task", saving.id());
+fn check_nice(fixture: &ConfigFixture) {
+    let file = fixture.write_config(json!({"capture": {"nice": 7, "rate_limit": "4MiB"}}));
+    let mut save_process = fixture.backup.spawn(&["--config", &file, "snapshot", "save"]);
+
+    let task_dir = format!("/proc/{}/task", save_process.id());
     let priorities = || -> Vec<String> {
-        let threads = std::fs::read_dir(&tasks).into_iter().flatten().flatten();
-        let stats = threads.filter_map(|one| std::fs::read_to_string(one.path().join("stat")).ok());
+        let threads = std::fs::read_dir(&task_dir).into_iter().flatten().flatten();
+        let stats =
+            threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
         stats
             .filter_map(|stat| stat.rsplit(") ").next()?.split(' ').nth(16).map(str::to_owned))
             .collect()
     };
-    let so = || priorities().iter().any(|nice| nice == "7");
-    until("a thread has the priority", so, || format!("{:?}", priorities()));
-    assert_eq!(saving.wait(), 0, "{}", saving.log());
+
+    let has_configured_priority = || priorities().iter().any(|nice| nice == "7");
+    until("a thread has the priority", has_configured_priority, || format!("{:?}", priorities()));
+    assert_eq!(save_process.wait(), 0, "{}", save_process.log());
 }

@@ -1,116 +1,159 @@
-//! Keys of drills.
+//! Cases for the `drills` and `notify` configuration keys.
 
 use serde_json::{Value, json};
 
-use super::{By, Here, Row, Stage};
+use super::{ConfigFixture, CoveredBy, Inline, KeyCase};
 
-pub(super) fn rows() -> Vec<Row> {
-    const KEPT: &str = "each_drill_leaves_a_signed_report_and_a_webhook_hears_of_changes_once";
-    const AGENT: &str =
-        "an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof";
+const SIGNED_REPORT_TEST: &str =
+    "each_drill_leaves_a_signed_report_and_a_webhook_hears_of_changes_once";
+const SCHEDULED_DRILL_TEST: &str =
+    "an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof";
+
+pub(super) fn cases() -> Vec<KeyCase> {
+    [setup_cases(), limit_cases(), report_cases()].into_iter().flatten().collect()
+}
+
+fn setup_cases() -> Vec<KeyCase> {
     vec![
-        ("drills.cron", "agent", By(AGENT)),
-        ("drills.time_zone", "agent", By("all_problems_of_a_file_are_told_with_their_keys")),
+        ("drills.cron", "agent", CoveredBy(SCHEDULED_DRILL_TEST)),
+        ("drills.time_zone", "agent", CoveredBy("all_problems_of_a_file_are_told_with_their_keys")),
         (
             "drills.scenarios[]",
             "drill",
-            Here(|stage| {
-                drill(stage, json!({"scenarios": ["lost-key"]}), |run| {
-                    run["scenario"] == "lost-key"
+            Inline(|fixture| {
+                assert_drill_passes(fixture, json!({"scenarios": ["lost-key"]}), |scenario| {
+                    scenario["scenario"] == "lost-key"
                 });
             }),
         ),
         (
             "drills.members",
             "drill",
-            Here(|stage| drill(stage, json!({"members": 3}), |run| run["members"] == 3)),
+            Inline(|fixture| {
+                assert_drill_passes(fixture, json!({"members": 3}), |scenario| {
+                    scenario["members"] == 3
+                });
+            }),
         ),
         (
             "drills.sandbox",
             "drill",
-            Here(|stage| refused(stage, json!({"sandbox": "/dev/null/none"}), "sandbox")),
+            Inline(|fixture| {
+                assert_drill_not_run(fixture, json!({"sandbox": "/dev/null/none"}), "sandbox");
+            }),
         ),
         (
             "drills.etcd_bin_dirs",
             "drill",
-            Here(|stage| {
-                refused(stage, json!({"etcd_bin_dirs": ["/no/such/folder"]}), "etcd.binary");
+            Inline(|fixture| {
+                assert_drill_not_run(
+                    fixture,
+                    json!({"etcd_bin_dirs": ["/no/such/folder"]}),
+                    "etcd.binary",
+                );
             }),
         ),
         (
             "drills.target_version",
             "drill",
-            Here(|stage| {
-                drill(stage, json!({"target_version": "3.5"}), |run| {
-                    run["etcd_version"].as_str().is_some_and(|version| version.starts_with("3.5."))
+            Inline(|fixture| {
+                assert_drill_passes(fixture, json!({"target_version": "3.5"}), |scenario| {
+                    scenario["etcd_version"]
+                        .as_str()
+                        .is_some_and(|version| version.starts_with("3.5."))
                 });
             }),
         ),
+    ]
+}
+
+fn limit_cases() -> Vec<KeyCase> {
+    vec![
         (
             "drills.max_size",
             "drill",
-            Here(|stage| refused(stage, json!({"max_size": 1}), "limit.size")),
+            Inline(|fixture| assert_drill_not_run(fixture, json!({"max_size": 1}), "limit.size")),
         ),
         (
             "drills.max_memory",
             "drill",
-            Here(|stage| refused(stage, json!({"max_memory": 1}), "limit.memory")),
+            Inline(|fixture| {
+                assert_drill_not_run(fixture, json!({"max_memory": 1}), "limit.memory");
+            }),
         ),
         (
             "drills.max_time",
             "drill",
-            Here(|stage| refused(stage, json!({"max_time": "1ms"}), "limit.time")),
+            Inline(|fixture| {
+                assert_drill_not_run(fixture, json!({"max_time": "1ms"}), "limit.time");
+            }),
         ),
-        ("drills.nice", "drill", Here(nice)),
-        ("drills.signing_key", "drill", By(KEPT)),
-        ("drills.public_keys", "agent, drill", By("only_keys_that_are_trusted_vouch_for_a_report")),
-        (
-            "drills.target_age",
-            "agent",
-            By("status_and_metrics_tell_what_was_proven_last_and_what_went_wrong_since"),
-        ),
-        ("notify.url_file", "drill", By(KEPT)),
-        ("notify.retry_for", "drill", By(KEPT)),
+        ("drills.nice", "drill", Inline(check_nice)),
     ]
 }
 
-/// What a drill with these keys reports.
-fn run(stage: &Stage, patch: Value, more: &[&str]) -> Value {
-    if stage.json(json!({}), &["snapshot", "list"])["snapshots"] == json!([]) {
-        stage.save(json!({})).ok();
+fn report_cases() -> Vec<KeyCase> {
+    vec![
+        ("drills.signing_key", "drill", CoveredBy(SIGNED_REPORT_TEST)),
+        (
+            "drills.public_keys",
+            "agent, drill",
+            CoveredBy("only_keys_that_are_trusted_vouch_for_a_report"),
+        ),
+        (
+            "drills.target_age",
+            "agent",
+            CoveredBy("status_and_metrics_tell_what_was_proven_last_and_what_went_wrong_since"),
+        ),
+        ("notify.url_file", "drill", CoveredBy(SIGNED_REPORT_TEST)),
+        ("notify.retry_for", "drill", CoveredBy(SIGNED_REPORT_TEST)),
+    ]
+}
+
+/// Runs a drill with `patch` merged into the `drills` settings, and returns the report of its first
+/// scenario.
+fn run_drill(fixture: &ConfigFixture, patch: Value, extra_args: &[&str]) -> Value {
+    if fixture.run_json(json!({}), &["snapshot", "list"])["snapshots"] == json!([]) {
+        fixture.save(json!({})).ok();
     }
-    let dirs: Vec<_> = etcdr_tests::versions::versions().iter().map(|one| &one.dir).collect();
-    let mut drills = json!({"etcd_bin_dirs": dirs, "sandbox": stage.place.path("")});
+
+    let etcd_dirs: Vec<_> =
+        etcdr_tests::versions::versions().iter().map(|version| &version.dir).collect();
+    let mut drills = json!({"etcd_bin_dirs": etcd_dirs, "sandbox": fixture.backup.path("")});
     super::merge(&mut drills, patch);
-    let identity = stage.place.path("keys/identity.txt");
+    let identity = fixture.backup.path("keys/identity.txt");
     let patch = json!({"drills": drills, "restore": {"identities": [identity]}});
-    let args = [&["drill", "--no-report", "--output", "json"], more].concat();
-    let said = stage.run(patch, &args);
-    let report = said.json();
+
+    let args = [&["drill", "--no-report", "--output", "json"], extra_args].concat();
+    let output = fixture.run(patch, &args);
+    let report = output.json();
     report["scenarios"][0].clone()
 }
 
-fn drill(stage: &Stage, patch: Value, fits: fn(&Value) -> bool) {
-    let run = run(stage, patch, &[]);
-    assert!(fits(&run) && run["verdict"] == "proven", "{run:#}");
+/// Asserts that a drill with `patch` passes, and that its report satisfies `predicate`.
+fn assert_drill_passes(fixture: &ConfigFixture, patch: Value, predicate: fn(&Value) -> bool) {
+    let scenario = run_drill(fixture, patch, &[]);
+    assert!(predicate(&scenario) && scenario["verdict"] == "proven", "{scenario:#}");
 }
 
-/// A drill that ends at this check, which says nothing about the backup.
-fn refused(stage: &Stage, patch: Value, check: &str) {
-    let run = run(stage, patch, &[]);
-    assert_eq!(run["verdict"], "not_carried_out", "{run:#}");
-    let failed = run["checks"]
+/// Asserts that a drill with `patch` stops at the check `check_name`, without a verdict on the
+/// backup.
+fn assert_drill_not_run(fixture: &ConfigFixture, patch: Value, check_name: &str) {
+    let scenario = run_drill(fixture, patch, &[]);
+    assert_eq!(scenario["verdict"], "not_carried_out", "{scenario:#}");
+
+    let has_failed_check = scenario["checks"]
         .as_array()
         .unwrap()
         .iter()
-        .any(|one| one["name"] == check && one["outcome"] != "passed");
-    assert!(failed, "{check}: {run:#}");
+        .any(|check| check["name"] == check_name && check["outcome"] != "passed");
+    assert!(has_failed_check, "{check_name}: {scenario:#}");
 }
 
-fn nice(stage: &Stage) {
-    // The priority of every etcd with a parent that drills, as the kernel says it.
+fn check_nice(fixture: &ConfigFixture) {
+    // The script succeeds if the kernel reports a nice value of 13 for some etcd process.
     let script = "for p in /proc/[0-9]*; do grep -qx etcd $p/comm 2>/dev/null && \
                   cut -d' ' -f19 $p/stat; done | grep -qx 13";
-    let run = run(stage, json!({"nice": 13}), &["--exec", script]);
-    assert_eq!(run["verdict"], "proven", "{run:#}");
+    let scenario = run_drill(fixture, json!({"nice": 13}), &["--exec", script]);
+    assert_eq!(scenario["verdict"], "proven", "{scenario:#}");
 }

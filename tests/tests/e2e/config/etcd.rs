@@ -1,4 +1,4 @@
-//! Keys of `etcd`: all of them are obeyed by `snapshot save`.
+//! Cases for the `etcd` configuration keys, which control the connection to the cluster.
 
 use std::path::PathBuf;
 
@@ -9,60 +9,78 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use super::{Answering, By, Here, Row, Stage};
+use super::{ConfigFixture, CoveredBy, Inline, KeyCase, StubHttpServer};
 
-const SAVE: &str = "snapshot save";
+const SAVE_COMMAND: &str = "snapshot save";
 
-pub(super) fn rows() -> Vec<Row> {
+pub(super) fn cases() -> Vec<KeyCase> {
     vec![
-        ("etcd.endpoint", SAVE, Here(endpoint)),
-        ("etcd.cacert", SAVE, Here(|stage| certificate(stage, "cacert"))),
-        ("etcd.cert", SAVE, Here(|stage| certificate(stage, "cert"))),
-        ("etcd.key", SAVE, Here(|stage| certificate(stage, "key"))),
-        ("etcd.user", SAVE, Here(|stage| user(stage, "user"))),
-        ("etcd.password_file", SAVE, Here(|stage| user(stage, "password_file"))),
-        ("etcd.metrics_url", SAVE, Here(metrics_url)),
-        ("etcd.dial_timeout", SAVE, Here(dial_timeout)),
-        ("etcd.command_timeout", SAVE, Here(command_timeout)),
+        ("etcd.endpoint", SAVE_COMMAND, Inline(check_endpoint)),
+        ("etcd.cacert", SAVE_COMMAND, Inline(|fixture| check_tls_key(fixture, "cacert"))),
+        ("etcd.cert", SAVE_COMMAND, Inline(|fixture| check_tls_key(fixture, "cert"))),
+        ("etcd.key", SAVE_COMMAND, Inline(|fixture| check_tls_key(fixture, "key"))),
+        ("etcd.user", SAVE_COMMAND, Inline(|fixture| check_auth_key(fixture, "user"))),
+        (
+            "etcd.password_file",
+            SAVE_COMMAND,
+            Inline(|fixture| check_auth_key(fixture, "password_file")),
+        ),
+        ("etcd.metrics_url", SAVE_COMMAND, Inline(check_metrics_url)),
+        ("etcd.dial_timeout", SAVE_COMMAND, Inline(check_dial_timeout)),
+        ("etcd.command_timeout", SAVE_COMMAND, Inline(check_command_timeout)),
         (
             "etcd.keepalive_time",
             "stream run",
-            By("a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says"),
+            CoveredBy("a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says"),
         ),
-        ("etcd.stall_timeout", SAVE, Here(stall_timeout)),
+        ("etcd.stall_timeout", SAVE_COMMAND, Inline(check_stall_timeout)),
     ]
 }
 
-fn endpoint(stage: &Stage) {
-    stage.save(json!({})).ok();
-    let nobody = format!("http://127.0.0.1:{}", free_port());
-    let said = stage.save(json!({"etcd": {"endpoint": nobody}})).ends_with(1).saying(&nobody);
+fn check_endpoint(fixture: &ConfigFixture) {
+    fixture.save(json!({})).ok();
+
+    let unreachable_url = format!("http://127.0.0.1:{}", free_port());
+    let output = fixture
+        .save(json!({"etcd": {"endpoint": unreachable_url}}))
+        .ends_with(1)
+        .saying(&unreachable_url);
     assert!(
-        !said.stderr.contains(wording("save.retry")),
-        "by hand nothing is tried again unasked: {said:?}"
+        !output.stderr.contains(wording("save.retry")),
+        "by hand nothing is tried again unasked: {output:?}"
     );
-    // A flag comes before the file.
-    let file = stage.file(json!({"etcd": {"endpoint": nobody}}));
-    let flag = ["--config", &file, "snapshot", "save", "--endpoints", stage.cluster.endpoint()];
-    stage.place.run(&flag).ok();
+
+    // The `--endpoints` flag overrides the configuration file.
+    let file = fixture.write_config(json!({"etcd": {"endpoint": unreachable_url}}));
+    let args = ["--config", &file, "snapshot", "save", "--endpoints", fixture.cluster.endpoint()];
+    fixture.backup.run(&args).ok();
 }
 
-fn certificate(stage: &Stage, key: &str) {
+/// Checks that a save over mutual TLS succeeds with the setting `etcd.<key>` and fails without it.
+fn check_tls_key(fixture: &ConfigFixture, key: &str) {
     let certs = Certs::new();
-    let dir = PathBuf::from(stage.place.path(&format!("tls-{key}")));
+    let dir = PathBuf::from(fixture.backup.path(&format!("tls-{key}")));
     let cluster = Cluster::new_with(versions::newest(), 1, &dir, Extra::mutual_tls(&certs));
     let mut etcd = json!({
         "endpoint": cluster.endpoint(),
         "cacert": certs.ca, "cert": certs.client.cert, "key": certs.client.key,
     });
-    let name = format!("tls-{key}");
-    stage.save(json!({"cluster": name, "etcd": etcd})).ok();
+
+    let cluster_name = format!("tls-{key}");
+    fixture.save(json!({"cluster": cluster_name, "etcd": etcd})).ok();
+
     etcd.as_object_mut().unwrap().remove(key);
-    assert_ne!(stage.save(json!({"cluster": name, "etcd": etcd})).code, 0, "without {key}");
+    assert_ne!(
+        fixture.save(json!({"cluster": cluster_name, "etcd": etcd})).code,
+        0,
+        "without {key}"
+    );
 }
 
-fn user(stage: &Stage, key: &str) {
-    let dir = PathBuf::from(stage.place.path(&format!("auth-{key}")));
+/// Checks that a save with authentication succeeds with the setting `etcd.<key>` and fails without
+/// it.
+fn check_auth_key(fixture: &ConfigFixture, key: &str) {
+    let dir = PathBuf::from(fixture.backup.path(&format!("auth-{key}")));
     let cluster = Cluster::new(versions::newest(), 1, &dir);
     for args in [
         &["user", "add", "root:hush"][..],
@@ -71,51 +89,60 @@ fn user(stage: &Stage, key: &str) {
     ] {
         cluster.ctl(args);
     }
-    let file = stage.text("password", "hush\n");
+
+    let file = fixture.write_file("password", "hush\n");
     let mut etcd = json!({"endpoint": cluster.endpoint(), "user": "root", "password_file": file});
-    let name = format!("auth-{key}");
-    let saved = stage.save(json!({"cluster": name, "etcd": etcd}));
-    assert!(matches!(saved.code, 0 | 3), "{saved:?}");
+    let cluster_name = format!("auth-{key}");
+    let with_key = fixture.save(json!({"cluster": cluster_name, "etcd": etcd}));
+    assert!(matches!(with_key.code, 0 | 3), "{with_key:?}");
+
     etcd.as_object_mut().unwrap().remove(key);
-    let without = stage.save(json!({"cluster": name, "etcd": etcd}));
-    assert!(!matches!(without.code, 0 | 3), "without {key}");
+    let without_key = fixture.save(json!({"cluster": cluster_name, "etcd": etcd}));
+    assert!(!matches!(without_key.code, 0 | 3), "without {key}");
 }
 
-/// Watched only where the file asks for it.
-fn watching(url: &str) -> Value {
+/// Returns a configuration that reads the metrics at `url`. A manual save reads metrics only if the
+/// file has a `back_off` section.
+fn back_off_config(url: &str) -> Value {
     json!({"etcd": {"metrics_url": url}, "capture": {"back_off": {"every": "10ms"}}})
 }
 
-fn metrics_url(stage: &Stage) {
-    let metrics = Answering::with(Some(|_| String::new()));
-    stage.save(watching(&metrics.url())).ok();
-    assert!(metrics.asked() > 0);
-    let unwatched = Answering::with(Some(|_| String::new()));
-    stage.save(json!({"etcd": {"metrics_url": unwatched.url()}})).ok();
-    assert_eq!(unwatched.asked(), 0, "by hand, back_off counts only where the file says it");
+fn check_metrics_url(fixture: &ConfigFixture) {
+    let metrics = StubHttpServer::start(Some(|_| String::new()));
+    fixture.save(back_off_config(&metrics.url())).ok();
+    assert!(metrics.request_count() > 0);
+
+    let unused_metrics = StubHttpServer::start(Some(|_| String::new()));
+    fixture.save(json!({"etcd": {"metrics_url": unused_metrics.url()}})).ok();
+    assert_eq!(
+        unused_metrics.request_count(),
+        0,
+        "by hand, back_off counts only where the file says it"
+    );
 }
 
-fn dial_timeout(stage: &Stage) {
-    let silent = Answering::with(None);
-    let endpoint = format!("https://{}", silent.address);
+fn check_dial_timeout(fixture: &ConfigFixture) {
+    let silent_server = StubHttpServer::start(None);
+    let endpoint = format!("https://{}", silent_server.address);
     let etcd = json!({"endpoint": endpoint, "dial_timeout": "300ms"});
-    stage.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.3]));
-    let file = stage.file(json!({"etcd": etcd}));
-    let typed = ["--config", &file, "snapshot", "save", "--dial-timeout", "400ms"];
-    stage.place.run(&typed).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.4]));
+    fixture.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.3]));
+
+    let file = fixture.write_config(json!({"etcd": etcd}));
+    let args = ["--config", &file, "snapshot", "save", "--dial-timeout", "400ms"];
+    fixture.backup.run(&args).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.4]));
 }
 
-fn command_timeout(stage: &Stage) {
-    let silent = Answering::with(None);
-    let endpoint = format!("http://{}", silent.address);
+fn check_command_timeout(fixture: &ConfigFixture) {
+    let silent_server = StubHttpServer::start(None);
+    let endpoint = format!("http://{}", silent_server.address);
     let etcd = json!({"endpoint": endpoint, "dial_timeout": "60s", "command_timeout": "300ms"});
-    stage.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.3]));
+    fixture.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.3]));
 }
 
-fn stall_timeout(stage: &Stage) {
-    let upstream = stage.cluster.endpoint().trim_start_matches("http://");
+fn check_stall_timeout(fixture: &ConfigFixture) {
+    let upstream = fixture.cluster.endpoint().trim_start_matches("http://");
     let proxy = Proxy::start(upstream, Fault::StallAfter(4 << 20));
     let endpoint = format!("http://{}", proxy.address);
     let etcd = json!({"endpoint": endpoint, "stall_timeout": "600ms"});
-    stage.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("save.stalled", &[&0.6]));
+    fixture.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("save.stalled", &[&0.6]));
 }

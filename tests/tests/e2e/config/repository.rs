@@ -1,4 +1,5 @@
-//! Keys of `cluster`, `repository`, `restore`, `retention` and `prune`.
+//! Cases for the `cluster`, `repository`, `repositories`, `restore`, `retention` and `prune`
+//! configuration keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,377 +13,452 @@ use etcdr_tests::wording::{wording, wording_with};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::{Answering, By, Here, Row, Stage};
+use super::{ConfigFixture, CoveredBy, Inline, KeyCase, StubHttpServer};
 
-const COPIES: &str = "copies_go_from_a_directory_to_a_bucket_and_back";
-const WATCHING: &str = "a_night_watch_drills_the_newest_files_and_shows_each_problem";
-const COPYING: &str =
+const COPY_TEST: &str = "copies_go_from_a_directory_to_a_bucket_and_back";
+const MONITOR_ONLY_TEST: &str = "a_night_watch_drills_the_newest_files_and_shows_each_problem";
+const AGENT_COPY_TEST: &str =
     "the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_is_not_to";
 
-/// A rule of a further repository is what counts for it.
-macro_rules! copy_rule {
+/// Builds a case which checks that a replica's own retention rule applies to that replica.
+macro_rules! replica_retention_case {
     ($key:literal, $value:expr) => {
         (
             concat!("repositories[].retention.", $key),
             "prune --dry-run --repository",
-            Here(|stage| {
+            Inline(|fixture| {
                 let retention = json!({"keep_last": 5, $key: $value});
-                let seen = of_copy(stage, json!({"retention": retention}), &PRUNE).ok().json();
-                assert_eq!(seen["policy"][$key], $value, "{seen}");
+                let patch = json!({"retention": retention});
+                let report = run_on_replica(fixture, patch, &PRUNE_ARGS).ok().json();
+                assert_eq!(report["policy"][$key], $value, "{report}");
             }),
         )
     };
 }
 
-pub(super) fn rows() -> Vec<Row> {
-    let prune = "prune --dry-run";
+pub(super) fn cases() -> Vec<KeyCase> {
+    [repository_cases(), retention_cases()].into_iter().flatten().collect()
+}
+
+fn repository_cases() -> Vec<KeyCase> {
     vec![
-        ("cluster", "snapshot list", Here(cluster)),
-        ("repository.url", "snapshot list", Here(url)),
-        ("repository.credentials_file", "snapshot list", Here(credentials_file)),
-        ("repository.cacert", "snapshot list", Here(cacert)),
-        ("repository.recipients", "snapshot save, init", Here(recipients)),
-        ("repository.signing_key", "snapshot save, audit", Here(signing_key)),
-        ("repository.public_key", "snapshot list", Here(public_key)),
-        ("repository.trust[].public_key", "verify", Here(trust)),
-        ("repository.trust[].until", "verify", Here(trust_until)),
+        ("cluster", "snapshot list", Inline(check_cluster)),
+        ("repository.url", "snapshot list", Inline(check_url)),
+        ("repository.credentials_file", "snapshot list", Inline(check_credentials_file)),
+        ("repository.cacert", "snapshot list", Inline(check_cacert)),
+        ("repository.recipients", "snapshot save, init", Inline(check_recipients)),
+        ("repository.signing_key", "snapshot save, audit", Inline(check_signing_key)),
+        ("repository.public_key", "snapshot list", Inline(check_public_key)),
+        ("repository.trust[].public_key", "verify", Inline(check_trust)),
+        ("repository.trust[].until", "verify", Inline(check_trust_until)),
         (
             "repository.operator_key",
             "key add, repository show",
-            By("only_the_operator_says_for_all_machines_whom_snapshots_are_encrypted_to"),
+            CoveredBy("only_the_operator_says_for_all_machines_whom_snapshots_are_encrypted_to"),
         ),
         (
             "repository.group_readable",
             "init",
-            By("a_local_repository_is_for_its_owner_whatever_the_umask"),
+            CoveredBy("a_local_repository_is_for_its_owner_whatever_the_umask"),
         ),
-        ("repository.compression_level", "snapshot save", Here(compression_level)),
-        ("repository.request_timeout", "snapshot list", Here(request_timeout)),
-        ("repository.retry_for", "snapshot list", Here(retry_for)),
-        ("repository.retries", "snapshot list", Here(retries)),
-        ("repositories[].name", "copy, --repository", By(COPIES)),
-        ("repositories[].url", "copy, --repository", By(COPIES)),
-        ("repositories[].credentials_file", "copy, --repository", By(COPIES)),
-        ("repositories[].cacert", "--repository", Here(copy_cacert)),
-        ("repositories[].public_key", "--repository", Here(copy_public_key)),
-        ("repositories[].files", "agent without etcd", By(WATCHING)),
-        ("watch.every", "agent without etcd", By(WATCHING)),
-        ("watch.files_target_age", "agent without etcd", By(WATCHING)),
-        ("repositories[].copy", "agent", By(COPYING)),
-        ("repositories[].since", "agent", By(COPYING)),
+        ("repository.compression_level", "snapshot save", Inline(check_compression_level)),
+        ("repository.request_timeout", "snapshot list", Inline(check_request_timeout)),
+        ("repository.retry_for", "snapshot list", Inline(check_retry_for)),
+        ("repository.retries", "snapshot list", Inline(check_retries)),
+        ("repositories[].name", "copy, --repository", CoveredBy(COPY_TEST)),
+        ("repositories[].url", "copy, --repository", CoveredBy(COPY_TEST)),
+        ("repositories[].credentials_file", "copy, --repository", CoveredBy(COPY_TEST)),
+        ("repositories[].cacert", "--repository", Inline(check_replica_cacert)),
+        ("repositories[].public_key", "--repository", Inline(check_replica_public_key)),
+        ("repositories[].files", "agent without etcd", CoveredBy(MONITOR_ONLY_TEST)),
+        ("watch.every", "agent without etcd", CoveredBy(MONITOR_ONLY_TEST)),
+        ("watch.files_target_age", "agent without etcd", CoveredBy(MONITOR_ONLY_TEST)),
+        ("repositories[].copy", "agent", CoveredBy(AGENT_COPY_TEST)),
+        ("repositories[].since", "agent", CoveredBy(AGENT_COPY_TEST)),
         (
             "repositories[].within",
             "agent",
-            By("an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up"),
+            CoveredBy("an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up"),
         ),
-        copy_rule!("keep_last", json!(3)),
-        copy_rule!("keep_hourly", json!(3)),
-        copy_rule!("keep_daily", json!(3)),
-        copy_rule!("keep_weekly", json!(3)),
-        copy_rule!("keep_monthly", json!(3)),
-        copy_rule!("keep_yearly", json!(3)),
-        copy_rule!("keep_within", json!("3d")),
-        copy_rule!("max_total_size", json!("3GiB")),
-        copy_rule!("time_zone", json!("Asia/Tokyo")),
-        ("restore.identities", "verify", Here(identities)),
-        ("retention.keep_last", prune, Here(|stage| rule(stage, "keep_last", json!(3)))),
-        ("retention.keep_hourly", prune, Here(|stage| rule(stage, "keep_hourly", json!(3)))),
-        ("retention.keep_daily", prune, Here(|stage| rule(stage, "keep_daily", json!(3)))),
-        ("retention.keep_weekly", prune, Here(|stage| rule(stage, "keep_weekly", json!(3)))),
-        ("retention.keep_monthly", prune, Here(|stage| rule(stage, "keep_monthly", json!(3)))),
-        ("retention.keep_yearly", prune, Here(|stage| rule(stage, "keep_yearly", json!(3)))),
-        ("retention.keep_within", prune, Here(|stage| rule(stage, "keep_within", json!("3d")))),
-        (
-            "retention.max_total_size",
-            prune,
-            Here(|stage| {
-                rule(stage, "max_total_size", json!("3GiB"));
-            }),
-        ),
-        ("retention.time_zone", prune, Here(time_zone)),
-        ("prune.grace", "prune, audit", Here(grace)),
-        ("prune.cron", "agent", By("the_retention_is_carried_out_on_its_schedule")),
-        ("prune.time_zone", "agent", By("all_problems_of_a_file_are_told_with_their_keys")),
+        replica_retention_case!("keep_last", json!(3)),
+        replica_retention_case!("keep_hourly", json!(3)),
+        replica_retention_case!("keep_daily", json!(3)),
+        replica_retention_case!("keep_weekly", json!(3)),
+        replica_retention_case!("keep_monthly", json!(3)),
+        replica_retention_case!("keep_yearly", json!(3)),
+        replica_retention_case!("keep_within", json!("3d")),
+        replica_retention_case!("max_total_size", json!("3GiB")),
+        replica_retention_case!("time_zone", json!("Asia/Tokyo")),
+        ("restore.identities", "verify", Inline(check_identities)),
     ]
 }
 
-const LIST: [&str; 2] = ["snapshot", "list"];
+fn retention_cases() -> Vec<KeyCase> {
+    let prune = "prune --dry-run";
+    vec![
+        (
+            "retention.keep_last",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_last", json!(3))),
+        ),
+        (
+            "retention.keep_hourly",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_hourly", json!(3))),
+        ),
+        (
+            "retention.keep_daily",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_daily", json!(3))),
+        ),
+        (
+            "retention.keep_weekly",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_weekly", json!(3))),
+        ),
+        (
+            "retention.keep_monthly",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_monthly", json!(3))),
+        ),
+        (
+            "retention.keep_yearly",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_yearly", json!(3))),
+        ),
+        (
+            "retention.keep_within",
+            prune,
+            Inline(|fixture| check_retention_rule(fixture, "keep_within", json!("3d"))),
+        ),
+        (
+            "retention.max_total_size",
+            prune,
+            Inline(|fixture| {
+                check_retention_rule(fixture, "max_total_size", json!("3GiB"));
+            }),
+        ),
+        ("retention.time_zone", prune, Inline(check_time_zone)),
+        ("prune.grace", "prune, audit", Inline(check_grace)),
+        ("prune.cron", "agent", CoveredBy("the_retention_is_carried_out_on_its_schedule")),
+        ("prune.time_zone", "agent", CoveredBy("all_problems_of_a_file_are_told_with_their_keys")),
+    ]
+}
 
-fn cluster(stage: &Stage) {
-    assert_eq!(stage.json(json!({}), &LIST)["cluster"], "default");
-    stage
-        .run(json!({"cluster": "b"}), &LIST)
+const LIST_ARGS: [&str; 2] = ["snapshot", "list"];
+
+fn check_cluster(fixture: &ConfigFixture) {
+    assert_eq!(fixture.run_json(json!({}), &LIST_ARGS)["cluster"], "default");
+    fixture
+        .run(json!({"cluster": "b"}), &LIST_ARGS)
         .ends_with(21)
         .saying(&wording_with("repository.unknown-cluster", &[&"b"]));
-    let typed = ["--cluster", "c", "snapshot", "list"];
-    stage
-        .run(json!({"cluster": "b"}), &typed)
+
+    let args = ["--cluster", "c", "snapshot", "list"];
+    fixture
+        .run(json!({"cluster": "b"}), &args)
         .ends_with(21)
         .saying(&wording_with("repository.unknown-cluster", &[&"c"]));
 }
 
-fn url(stage: &Stage) {
-    stage.run(json!({}), &LIST).ok();
-    let nowhere = format!("file://{}", stage.place.path("nowhere"));
-    stage.run(json!({"repository": {"url": nowhere}}), &LIST).ends_with(10);
-    // Flags, then the environment, then the file.
-    let file = stage.file(json!({"repository": {"url": nowhere}}));
+fn check_url(fixture: &ConfigFixture) {
+    fixture.run(json!({}), &LIST_ARGS).ok();
+    let missing_url = format!("file://{}", fixture.backup.path("nowhere"));
+    fixture.run(json!({"repository": {"url": missing_url}}), &LIST_ARGS).ends_with(10);
+
+    // A flag overrides the environment, which overrides the configuration file.
+    let file = fixture.write_config(json!({"repository": {"url": missing_url}}));
     let run = |variable: &str, flag: &[&str]| {
-        let args = [&["--config", &file][..], flag, &LIST].concat();
-        let mut command = stage.place.command(&args);
+        let args = [&["--config", &file][..], flag, &LIST_ARGS].concat();
+        let mut command = fixture.backup.command(&args);
         command.env("ETCDR_REPOSITORY", variable);
         etcdr_tests::process::finish(&mut command, &[])
     };
-    run(&stage.place.repository, &[]).ok();
+
+    run(&fixture.backup.repository, &[]).ok();
     run("", &[]).ends_with(10);
-    run("file:///no/such/place", &["--repository", &stage.place.repository]).ok();
+    run("file:///no/such/place", &["--repository", &fixture.backup.repository]).ok();
 }
 
-/// A repository on S3, without its variables in the environment.
-fn on_s3(s3: &S3) -> (Backup, String) {
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
+/// Creates a repository on `s3`. Returns its fixture and the contents of a credentials file for it.
+fn repository_on_s3(s3: &S3) -> (Backup, String) {
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
     let lines = s3.env(&s3.address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
-    (place, lines.collect())
+    (backup, lines.collect())
 }
 
-fn credentials_file(stage: &Stage) {
+fn check_credentials_file(fixture: &ConfigFixture) {
     let s3 = S3::start();
-    let (place, lines) = on_s3(&s3);
-    let right = stage.text("credentials", &lines);
+    let (backup, lines) = repository_on_s3(&s3);
+    let valid_file = fixture.write_file("credentials", &lines);
     let secret = lines.lines().find(|line| line.contains("SECRET")).unwrap();
-    let wrong = stage.text("wrong-credentials", &lines.replace(secret, "AWS_SECRET_ACCESS_KEY=x"));
+    let invalid_file =
+        fixture.write_file("wrong-credentials", &lines.replace(secret, "AWS_SECRET_ACCESS_KEY=x"));
+
     let list = |file: &str| {
         let repository = json!({"url": s3.url(), "credentials_file": file, "retries": 0});
-        let file = stage.file(json!({"repository": repository}));
-        // The right ones are in the environment: the file beats them.
-        place.run(&[&["--config", &file][..], &LIST].concat())
+        let file = fixture.write_config(json!({"repository": repository}));
+        // The environment has valid credentials, but the file takes precedence.
+        backup.run(&[&["--config", &file][..], &LIST_ARGS].concat())
     };
-    list(&right).ok();
-    assert_ne!(list(&wrong).code, 0);
+
+    list(&valid_file).ok();
+    assert_ne!(list(&invalid_file).code, 0);
 }
 
-fn cacert(stage: &Stage) {
+fn check_cacert(fixture: &ConfigFixture) {
     let certs = Certs::new();
     let s3 = S3::start_with(Arc::new(|_: &Method, _: &str| None), Some(&certs.server));
-    let trusting = |ca: &std::path::Path| {
+    let list_with_ca = |ca: &std::path::Path| {
         let repository = json!({
             "url": s3.url(), "cacert": ca, "retries": 0,
-            "credentials_file": stage.text("tls-credentials", &env_lines(&s3)),
+            "credentials_file": fixture.write_file("tls-credentials", &credential_lines(&s3)),
         });
-        stage.run(json!({"repository": repository}), &LIST)
+        fixture.run(json!({"repository": repository}), &LIST_ARGS)
     };
-    trusting(&certs.ca).ends_with(10);
-    assert_ne!(trusting(&certs.wrong_ca).code, 10, "the wrong CA is not trusted");
+
+    list_with_ca(&certs.ca).ends_with(10);
+    assert_ne!(list_with_ca(&certs.wrong_ca).code, 10, "the wrong CA is not trusted");
 }
 
-fn env_lines(s3: &S3) -> String {
+/// Returns the contents of a credentials file for `s3`, as `NAME=value` lines.
+fn credential_lines(s3: &S3) -> String {
     let lines = s3.env(&s3.address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
     lines.collect()
 }
 
-/// Runs a command with the stage's repository as one of `repositories`, and another one as the
-/// primary.
-fn of_copy(stage: &Stage, copy: Value, args: &[&str]) -> Said {
-    let mut one = json!({"name": "second", "url": stage.place.repository});
-    super::merge(&mut one, copy);
-    let nowhere = format!("file://{}", stage.place.path("nowhere"));
+/// Runs a command on the fixture's repository, configured as a replica with `replica_patch`
+/// applied. The primary repository does not exist.
+fn run_on_replica(fixture: &ConfigFixture, replica_patch: Value, args: &[&str]) -> Said {
+    let mut replica = json!({"name": "second", "url": fixture.backup.repository});
+    super::merge(&mut replica, replica_patch);
+    let missing_url = format!("file://{}", fixture.backup.path("nowhere"));
     let patch = json!({
-        "repository": {"url": nowhere, "retry_for": "1s"}, "repositories": [one],
+        "repository": {"url": missing_url, "retry_for": "1s"}, "repositories": [replica],
         "retention": {"keep_last": 7, "time_zone": "Europe/Berlin"},
     });
-    stage.run(patch, &[args, &["--repository", "second", "--output", "json"]].concat())
+    fixture.run(patch, &[args, &["--repository", "second", "--output", "json"]].concat())
 }
 
-fn copy_cacert(stage: &Stage) {
+fn check_replica_cacert(fixture: &ConfigFixture) {
     let certs = Certs::new();
     let s3 = S3::start_with(Arc::new(|_: &Method, _: &str| None), Some(&certs.server));
-    let trusting = |ca: &std::path::Path| {
-        let credentials = stage.text("tls-credentials", &env_lines(&s3));
-        let copy = json!({"url": s3.url(), "cacert": ca, "credentials_file": credentials});
-        of_copy(stage, copy, &LIST)
+    let list_with_ca = |ca: &std::path::Path| {
+        let credentials = fixture.write_file("tls-credentials", &credential_lines(&s3));
+        let replica_patch = json!({"url": s3.url(), "cacert": ca, "credentials_file": credentials});
+        run_on_replica(fixture, replica_patch, &LIST_ARGS)
     };
-    trusting(&certs.ca).ends_with(10);
-    assert_ne!(trusting(&certs.wrong_ca).code, 10, "the wrong CA is not trusted");
+
+    list_with_ca(&certs.ca).ends_with(10);
+    assert_ne!(list_with_ca(&certs.wrong_ca).code, 10, "the wrong CA is not trusted");
 }
 
-fn copy_public_key(stage: &Stage) {
-    let id = stage.save(json!({})).ok().stdout_text().trim().to_owned();
-    let verify = ["verify", &id, "--level", "manifest"];
-    of_copy(stage, json!({}), &verify).ok();
-    let key = json!({"public_key": stage.place.path("keys/signing.pub")});
-    of_copy(stage, key, &verify).ends_with(12).saying(wording("signature.missing"));
+fn check_replica_public_key(fixture: &ConfigFixture) {
+    let id = fixture.save(json!({})).ok().stdout_text().trim().to_owned();
+    let verify_args = ["verify", &id, "--level", "manifest"];
+    run_on_replica(fixture, json!({}), &verify_args).ok();
+    let key = json!({"public_key": fixture.backup.path("keys/signing.pub")});
+    run_on_replica(fixture, key, &verify_args).ends_with(12).saying(wording("signature.missing"));
 }
 
-fn manifest(stage: &Stage, patch: Value) -> Value {
-    stage.json(patch, &["snapshot", "save"])["manifest"].clone()
+/// Saves a snapshot with `patch` applied to the configuration, and returns its manifest.
+fn save_manifest(fixture: &ConfigFixture, patch: Value) -> Value {
+    fixture.run_json(patch, &["snapshot", "save"])["manifest"].clone()
 }
 
-fn recipients(stage: &Stage) {
-    stage.place.run(&["keygen", "--dir", &stage.place.path("second")]).ok();
-    let recipient = stage.place.path("second/recipient.txt");
-    let with = |patch: Value| manifest(stage, patch)["image"]["codec"]["encryption"].clone();
+fn check_recipients(fixture: &ConfigFixture) {
+    fixture.backup.run(&["keygen", "--dir", &fixture.backup.path("second")]).ok();
+    let recipient = fixture.backup.path("second/recipient.txt");
+    let encryption_with =
+        |patch: Value| save_manifest(fixture, patch)["image"]["codec"]["encryption"].clone();
     let patch = json!({"repository": {"recipients": [recipient]}});
-    assert_ne!(with(patch), with(json!({})));
-    let fresh = format!("file://{}", stage.place.path("fresh"));
-    let init = json!({"repository": {"url": fresh, "recipients": [recipient]}});
-    stage.run(init, &["init"]).ok();
+    assert_ne!(encryption_with(patch), encryption_with(json!({})));
+
+    let new_url = format!("file://{}", fixture.backup.path("fresh"));
+    let init = json!({"repository": {"url": new_url, "recipients": [recipient]}});
+    fixture.run(init, &["init"]).ok();
 }
 
-fn signing_key(stage: &Stage) {
-    let signed = |stage: &Stage| {
-        stage.place.objects().iter().filter(|key| key.ends_with(".minisig")).count()
+fn check_signing_key(fixture: &ConfigFixture) {
+    let count_signatures = |fixture: &ConfigFixture| {
+        fixture.backup.objects().iter().filter(|key| key.ends_with(".minisig")).count()
     };
-    let before = signed(stage);
-    stage.save(json!({})).ok();
-    assert_eq!(signed(stage), before);
-    let patch = json!({"repository": {"signing_key": stage.place.path("keys/signing.key")}});
-    stage.save(patch.clone()).ok();
-    assert_eq!(signed(stage), before + 1);
-    let _ = stage.run(patch, &["audit", "--level", "manifest"]);
-    assert_eq!(signed(stage), before + 2, "the report of an audit is signed, too");
+    let count_before = count_signatures(fixture);
+    fixture.save(json!({})).ok();
+    assert_eq!(count_signatures(fixture), count_before);
+
+    let patch = json!({"repository": {"signing_key": fixture.backup.path("keys/signing.key")}});
+    fixture.save(patch.clone()).ok();
+    assert_eq!(count_signatures(fixture), count_before + 1);
+
+    let _ = fixture.run(patch, &["audit", "--level", "manifest"]);
+    assert_eq!(
+        count_signatures(fixture),
+        count_before + 2,
+        "the report of an audit is signed, too"
+    );
 }
 
-fn public_key(stage: &Stage) {
-    let id = stage.save(json!({})).ok().stdout_text().trim().to_owned();
-    let verify = ["verify", &id, "--level", "manifest"];
-    stage.run(json!({}), &verify).ok();
-    let patch = json!({"repository": {"public_key": stage.place.path("keys/signing.pub")}});
-    stage.run(patch, &verify).ends_with(12).saying(wording("signature.missing"));
+fn check_public_key(fixture: &ConfigFixture) {
+    let id = fixture.save(json!({})).ok().stdout_text().trim().to_owned();
+    let verify_args = ["verify", &id, "--level", "manifest"];
+    fixture.run(json!({}), &verify_args).ok();
+    let patch = json!({"repository": {"public_key": fixture.backup.path("keys/signing.pub")}});
+    fixture.run(patch, &verify_args).ends_with(12).saying(wording("signature.missing"));
 }
 
-/// A snapshot that the key of the place has signed, read where another key is used by now.
-fn with_another_key(stage: &Stage, trust: Value) -> Said {
-    let signing = json!({"repository": {"signing_key": stage.place.path("keys/signing.key")}});
-    let id = stage.save(signing).ok().stdout_text().trim().to_owned();
-    let dir = stage.place.path("later");
+/// Saves a snapshot signed with the fixture's key. Then verifies it with a different public key,
+/// and with `trust` as the list of additionally trusted keys.
+fn verify_after_key_change(fixture: &ConfigFixture, trust: Value) -> Said {
+    let signing = json!({"repository": {"signing_key": fixture.backup.path("keys/signing.key")}});
+    let id = fixture.save(signing).ok().stdout_text().trim().to_owned();
+
+    let dir = fixture.backup.path("later");
     if !std::path::Path::new(&dir).exists() {
-        stage.place.run(&["keygen", "--dir", &dir]).ok();
+        fixture.backup.run(&["keygen", "--dir", &dir]).ok();
     }
+
     let repository = json!({"public_key": format!("{dir}/signing.pub"), "trust": trust});
     let repository = json!({"repository": repository});
-    stage.run(repository, &["verify", &id, "--level", "manifest"])
+    fixture.run(repository, &["verify", &id, "--level", "manifest"])
 }
 
-fn trust(stage: &Stage) {
-    let former = stage.place.path("keys/signing.pub");
-    with_another_key(stage, json!([])).ends_with(12);
-    let said = with_another_key(stage, json!([{"public_key": former}]));
-    assert!(matches!(said.code, 0 | 3), "{said:?}");
+fn check_trust(fixture: &ConfigFixture) {
+    let old_public_key = fixture.backup.path("keys/signing.pub");
+    verify_after_key_change(fixture, json!([])).ends_with(12);
+    let output = verify_after_key_change(fixture, json!([{"public_key": old_public_key}]));
+    assert!(matches!(output.code, 0 | 3), "{output:?}");
 }
 
-fn trust_until(stage: &Stage) {
-    let former = stage.place.path("keys/signing.pub");
-    let until = |time: &str| json!([{"public_key": former, "until": time}]);
-    with_another_key(stage, until("2020-01-01T00:00:00Z"))
+fn check_trust_until(fixture: &ConfigFixture) {
+    let old_public_key = fixture.backup.path("keys/signing.pub");
+    let trust_until = |time: &str| json!([{"public_key": old_public_key, "until": time}]);
+    verify_after_key_change(fixture, trust_until("2020-01-01T00:00:00Z"))
         .ends_with(12)
         .saying(&wording_with("signature.key-expired", &[&2020]));
-    let said = with_another_key(stage, until("2120-01-01T00:00:00Z"));
-    assert!(matches!(said.code, 0 | 3), "{said:?}");
+    let output = verify_after_key_change(fixture, trust_until("2120-01-01T00:00:00Z"));
+    assert!(matches!(output.code, 0 | 3), "{output:?}");
 }
 
-fn compression_level(stage: &Stage) {
-    let level =
-        |patch: Value| manifest(stage, patch)["image"]["codec"]["compression"]["level"].clone();
+fn check_compression_level(fixture: &ConfigFixture) {
+    let level = |patch: Value| {
+        save_manifest(fixture, patch)["image"]["codec"]["compression"]["level"].clone()
+    };
     assert_eq!(level(json!({})), 3);
     assert_eq!(level(json!({"repository": {"compression_level": 1}})), 1);
 }
 
-fn request_timeout(stage: &Stage) {
-    let silent = Answering::with(None);
+fn check_request_timeout(fixture: &ConfigFixture) {
+    let silent_server = StubHttpServer::start(None);
     let lines = format!(
         "AWS_ENDPOINT_URL=http://{}\nAWS_REGION=r\nAWS_ACCESS_KEY_ID=a\n\
                          AWS_SECRET_ACCESS_KEY=s\n",
-        silent.address
+        silent_server.address
     );
     let repository = json!({
-        "url": "s3://bucket", "credentials_file": stage.text("silent", &lines),
+        "url": "s3://bucket", "credentials_file": fixture.write_file("silent", &lines),
         "request_timeout": "300ms", "retries": 0,
     });
-    let began = Instant::now();
-    assert_ne!(stage.run(json!({"repository": repository}), &LIST).code, 0);
-    // By default it is two minutes.
-    assert!(began.elapsed() < Duration::from_secs(60), "{:?}", began.elapsed());
-    assert!(silent.asked() > 0);
+
+    let start = Instant::now();
+    assert_ne!(fixture.run(json!({"repository": repository}), &LIST_ARGS).code, 0);
+    // The default timeout is two minutes.
+    assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
+    assert!(silent_server.request_count() > 0);
 }
 
-fn retry_for(stage: &Stage) {
-    let (short, long) = (asked(stage, 5, "1ms"), asked(stage, 5, "3s"));
-    assert_eq!(short, 1);
-    assert!(long > 2, "{long} requests in three seconds");
+fn check_retry_for(fixture: &ConfigFixture) {
+    let short_count = count_requests(fixture, 5, "1ms");
+    let long_count = count_requests(fixture, 5, "3s");
+    assert_eq!(short_count, 1);
+    assert!(long_count > 2, "{long_count} requests in three seconds");
 }
 
-fn retries(stage: &Stage) {
-    let (none, some) = (asked(stage, 0, "3s"), asked(stage, 2, "3s"));
-    assert_eq!(none, 1);
-    assert!(some > 2, "{some} requests in three seconds");
+fn check_retries(fixture: &ConfigFixture) {
+    let without_retries = count_requests(fixture, 0, "3s");
+    let with_retries = count_requests(fixture, 2, "3s");
+    assert_eq!(without_retries, 1);
+    assert!(with_retries > 2, "{with_retries} requests in three seconds");
 }
 
-/// Requests to a store that refuses them all for a reason that may pass.
-fn asked(stage: &Stage, retries: u32, retry_for: &str) -> usize {
+/// Returns the number of requests that `snapshot list` sends to an S3 server which rejects every
+/// request with a transient error.
+fn count_requests(fixture: &ConfigFixture, retries: u32, retry_for: &str) -> usize {
     let count = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&count);
-    let refuse = move |_: &Method, _: &str| {
+    let reject_all = move |_: &Method, _: &str| {
         counter.fetch_add(1, Ordering::SeqCst);
         Some(StatusCode::SERVICE_UNAVAILABLE)
     };
-    let s3 = S3::start_with(Arc::new(refuse), None);
-    let file = stage.text("refusing", &env_lines(&s3));
+    let s3 = S3::start_with(Arc::new(reject_all), None);
+
+    let file = fixture.write_file("refusing", &credential_lines(&s3));
     let repository = json!({
         "url": s3.url(), "credentials_file": file, "retries": retries, "retry_for": retry_for,
     });
-    assert_ne!(stage.run(json!({"repository": repository}), &LIST).code, 0);
+    assert_ne!(fixture.run(json!({"repository": repository}), &LIST_ARGS).code, 0);
     count.load(Ordering::SeqCst)
 }
 
-fn identities(stage: &Stage) {
-    stage.save(json!({})).ok();
-    let verify = ["verify", "latest", "--level", "content"];
-    stage.run(json!({}), &verify).ends_with(12);
-    let patch = json!({"restore": {"identities": [stage.place.path("keys/identity.txt")]}});
-    stage.run(patch, &verify).ok();
+fn check_identities(fixture: &ConfigFixture) {
+    fixture.save(json!({})).ok();
+    let verify_args = ["verify", "latest", "--level", "content"];
+    fixture.run(json!({}), &verify_args).ends_with(12);
+    let patch = json!({"restore": {"identities": [fixture.backup.path("keys/identity.txt")]}});
+    fixture.run(patch, &verify_args).ok();
 }
 
-const PRUNE: [&str; 2] = ["prune", "--dry-run"];
+const PRUNE_ARGS: [&str; 2] = ["prune", "--dry-run"];
 
-fn rule(stage: &Stage, key: &str, value: Value) {
-    let report = stage.json(json!({"retention": {key: value}}), &PRUNE);
+fn check_retention_rule(fixture: &ConfigFixture, key: &str, value: Value) {
+    let report = fixture.run_json(json!({"retention": {key: value}}), &PRUNE_ARGS);
     assert_eq!(report["policy"][key], value, "{report}");
-    // One typed rule takes the place of all rules of the file.
-    let typed = [&PRUNE[..], &["--keep-last", "9"]].concat();
-    let report = stage.json(json!({"retention": {key: value}}), &typed);
-    let left = if key == "keep_last" { json!(9) } else { Value::Null };
-    assert_eq!(report["policy"][key], left, "{report}");
+
+    // A single rule on the command line replaces all rules from the configuration file.
+    let args = [&PRUNE_ARGS[..], &["--keep-last", "9"]].concat();
+    let report = fixture.run_json(json!({"retention": {key: value}}), &args);
+    let expected = if key == "keep_last" { json!(9) } else { Value::Null };
+    assert_eq!(report["policy"][key], expected, "{report}");
 }
 
-fn time_zone(stage: &Stage) {
+fn check_time_zone(fixture: &ConfigFixture) {
     let retention = json!({"keep_daily": 2, "time_zone": "Europe/Berlin"});
-    let report = stage.json(json!({"retention": retention}), &PRUNE);
+    let report = fixture.run_json(json!({"retention": retention}), &PRUNE_ARGS);
     assert_eq!(report["policy"]["time_zone"], "Europe/Berlin");
-    let typed = [&PRUNE[..], &["--keep-daily", "3"]].concat();
-    let report = stage.json(json!({"retention": retention}), &typed);
+
+    let args = [&PRUNE_ARGS[..], &["--keep-daily", "3"]].concat();
+    let report = fixture.run_json(json!({"retention": retention}), &args);
     assert_eq!(report["policy"]["time_zone"], "Europe/Berlin", "it is no rule: {report}");
-    let typed = [&PRUNE[..], &["--time-zone", "Asia/Tokyo"]].concat();
-    let report = stage.json(json!({"retention": retention}), &typed);
+
+    let args = [&PRUNE_ARGS[..], &["--time-zone", "Asia/Tokyo"]].concat();
+    let report = fixture.run_json(json!({"retention": retention}), &args);
     assert_eq!(report["policy"]["time_zone"], "Asia/Tokyo");
     assert_eq!(report["policy"]["keep_daily"], 2, "{report}");
 }
 
-fn grace(stage: &Stage) {
-    let of = |prune: Value, args: &[&str]| {
-        stage.json(json!({"retention": {"keep_last": 1}, "prune": prune}), args)["grace"].clone()
+fn check_grace(fixture: &ConfigFixture) {
+    let grace_with = |prune: Value, args: &[&str]| {
+        fixture.run_json(json!({"retention": {"keep_last": 1}, "prune": prune}), args)["grace"]
+            .clone()
     };
-    assert_eq!(of(json!({}), &PRUNE), "1d");
-    assert_eq!(of(json!({"grace": "3d"}), &PRUNE), "3d");
-    let typed = [&PRUNE[..], &["--grace", "2d"]].concat();
-    assert_eq!(of(json!({"grace": "3d"}), &typed), "2d");
-    // An orphan is one for an audit when it is one for a prune.
-    let audit = ["audit", "--level", "manifest", "--no-report"];
-    let orphan = stage.place.object("default/images/orphan.db");
+    assert_eq!(grace_with(json!({}), &PRUNE_ARGS), "1d");
+    assert_eq!(grace_with(json!({"grace": "3d"}), &PRUNE_ARGS), "3d");
+    let args = [&PRUNE_ARGS[..], &["--grace", "2d"]].concat();
+    assert_eq!(grace_with(json!({"grace": "3d"}), &args), "2d");
+
+    // An audit uses the same grace period as a prune to decide whether an object is an orphan.
+    let audit_args = ["audit", "--level", "manifest", "--no-report"];
+    let orphan = fixture.backup.object("default/images/orphan.db");
     std::fs::write(&orphan, "x").unwrap();
-    let codes = |prune: Value| stage.json(json!({"prune": prune}), &audit)["counts"].to_string();
+    let finding_counts =
+        |prune: Value| fixture.run_json(json!({"prune": prune}), &audit_args)["counts"].to_string();
+
     std::thread::sleep(Duration::from_millis(1100));
-    assert!(!codes(json!({})).contains("orphan"), "{}", codes(json!({})));
-    let short = codes(json!({"grace": "1s"}));
+    assert!(!finding_counts(json!({})).contains("orphan"), "{}", finding_counts(json!({})));
+    let counts_with_short_grace = finding_counts(json!({"grace": "1s"}));
     std::fs::remove_file(orphan).unwrap();
-    assert!(short.contains("unknown") || short.contains("orphan"), "{short}");
+    assert!(
+        counts_with_short_grace.contains("unknown") || counts_with_short_grace.contains("orphan"),
+        "{counts_with_short_grace}"
+    );
 }
