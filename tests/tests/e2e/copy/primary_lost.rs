@@ -1,60 +1,65 @@
-//! The first repository is lost, or does not answer: whoever restores hears which copies hold what,
-//! and the command that is printed works.
+//! Tests that a restore from a lost or unreachable primary repository names the replicas that have
+//! the snapshot, and prints a command that works.
 
 use std::path::Path;
 
 use etcdr_tests::process::Said;
 use etcdr_tests::wording::wording_with;
 
-use super::Places;
+use super::ReplicaFixture;
 
-/// The command that an error names, as words.
-fn command(said: &Said) -> Vec<String> {
-    let text = said.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
-    let command = text.split('`').find(|part| part.starts_with("etcdr restore"));
+/// Returns the arguments of the `etcdr restore` command that an error message suggests.
+fn suggested_restore_args(output: &Said) -> Vec<String> {
+    let text = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    let command = text.split('`').find(|span| span.starts_with("etcdr restore"));
     let command = command.unwrap_or_else(|| panic!("no command in {text}"));
     command.split(' ').skip(1).map(str::to_owned).collect()
 }
 
 #[test]
-fn a_restore_names_the_copies_with_a_command_that_works() {
-    let places = Places::new();
-    let (first, second) =
-        (places.import(&[]), places.import(&["--taken-at", "2026-01-02T03:04:05Z"]));
-    places.copied(&["--all", "--to", "bucket"]);
-    places.copied(&[&first, "--to", "usb"]);
-    let target = places.place.path("restored/m0");
+fn failed_restore_names_the_replicas_and_suggests_a_working_command() {
+    let fixture = ReplicaFixture::new();
+    let first = fixture.import(&[]);
+    let second = fixture.import(&["--taken-at", "2026-01-02T03:04:05Z"]);
+    fixture.copy_totals(&["--all", "--to", "bucket"]);
+    fixture.copy_totals(&[&first, "--to", "usb"]);
+
+    let target = fixture.backup.path("restored/m0");
     let restore = |name: &str| {
-        let initial = "m0=http://127.0.0.1:1";
+        let initial_cluster = "m0=http://127.0.0.1:1";
         let args = ["restore", name, "--name", "m0", "--data-dir", &target];
-        places.place.run(&[&args[..], &["--initial-cluster", initial]].concat())
+        fixture.backup.run(&[&args[..], &["--initial-cluster", initial_cluster]].concat())
     };
-    // A target that is in the way is no matter of the repository.
+
+    // A non-empty target is not a repository problem, so the error suggests no replica.
     std::fs::create_dir_all(&target).unwrap();
     std::fs::write(Path::new(&target).join("x"), "x").unwrap();
-    let said = restore(&second);
+    let output = restore(&second);
     assert!(
-        said.code == 1 && !said.stderr.contains(&wording_with("replica.has", &[&"bucket"])),
-        "{said:?}"
+        output.code == 1 && !output.stderr.contains(&wording_with("replica.has", &[&"bucket"])),
+        "{output:?}"
     );
     std::fs::remove_dir_all(&target).unwrap();
-    let home = places.place.path("repository");
-    std::fs::rename(&home, places.place.path("gone")).unwrap();
-    let said = restore(&second).ends_with(10).saying(&wording_with("replica.has", &[&"bucket"]));
+
+    let primary_dir = fixture.backup.path("repository");
+    std::fs::rename(&primary_dir, fixture.backup.path("gone")).unwrap();
+    let output = restore(&second).ends_with(10).saying(&wording_with("replica.has", &[&"bucket"]));
     assert!(
-        !said.stderr.contains(&wording_with("replica.has", &[&"usb"])),
-        "it lacks this one: {said:?}"
+        !output.stderr.contains(&wording_with("replica.has", &[&"usb"])),
+        "it lacks this one: {output:?}"
     );
-    let words = command(&said);
-    assert!(words.contains(&"--repository".to_owned()) && words.contains(&second), "{words:?}");
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let said = places.place.run(&words);
-    assert!(matches!(said.code, 0 | 3), "{said:?}");
+
+    let args = suggested_restore_args(&output);
+    assert!(args.contains(&"--repository".to_owned()) && args.contains(&second), "{args:?}");
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let output = fixture.backup.run(&args);
+    assert!(matches!(output.code, 0 | 3), "{output:?}");
     assert!(Path::new(&target).join("member/snap/db").exists());
-    // One image is gone: the copy that has it is named.
-    std::fs::rename(places.place.path("gone"), &home).unwrap();
+
+    // If only the snapshot data is missing, the error names the replicas that have it.
+    std::fs::rename(fixture.backup.path("gone"), &primary_dir).unwrap();
     std::fs::remove_dir_all(&target).unwrap();
-    std::fs::remove_dir_all(places.place.object("default/images")).unwrap();
-    let said = restore(&first).ends_with(20).saying(&wording_with("replica.has", &[&"usb"]));
-    assert!(said.stderr.contains(&wording_with("replica.has", &[&"bucket"])), "{said:?}");
+    std::fs::remove_dir_all(fixture.backup.object("default/images")).unwrap();
+    let output = restore(&first).ends_with(20).saying(&wording_with("replica.has", &[&"usb"]));
+    assert!(output.stderr.contains(&wording_with("replica.has", &[&"bucket"])), "{output:?}");
 }
