@@ -1,4 +1,4 @@
-//! What a drill proved is kept, signed, and shown again: to a terminal, a browser, a CI.
+//! Tests that drill reports are stored, signed, and rendered as text, HTML and JUnit XML.
 
 use etcdr_tests::backup::Backup;
 use etcdr_tests::source::Source;
@@ -7,57 +7,63 @@ use etcdr_tests::wording::wording;
 use serde_json::json;
 
 #[test]
-fn each_drill_is_kept_and_shown_to_people_browsers_and_a_ci() {
-    let mut place = Backup::new();
+fn drill_reports_are_stored_and_rendered_as_text_html_and_junit() {
+    let mut backup = Backup::new();
     let version = versions::newest();
-    place.set("ETCD_BIN_DIR", &version.dir.display().to_string());
-    let none = place.run(&["drill", "--last"]);
-    assert_eq!(none.code, 21, "{none:?}");
-    assert!(none.stderr.contains("`etcdr drill"), "{}", none.stderr);
-    place.run(&["snapshot", "import", &Source::of(version).file.display().to_string()]).ok();
+    backup.set("ETCD_BIN_DIR", &version.dir.display().to_string());
+    let no_report = backup.run(&["drill", "--last"]);
+    assert_eq!(no_report.code, 21, "{no_report:?}");
+    assert!(no_report.stderr.contains("`etcdr drill"), "{}", no_report.stderr);
+    backup.run(&["snapshot", "import", &Source::of(version).file.display().to_string()]).ok();
 
-    // Drills have a key of their own; that of snapshots vouches for nothing here.
-    place.run(&["keygen", "--dir", &place.path("drill-keys")]).ok();
+    // Drill reports have their own signing key. The key that signs snapshots is not trusted for
+    // them.
+    backup.run(&["keygen", "--dir", &backup.path("drill-keys")]).ok();
     let config = json!({
-        "repository": {"url": place.repository},
+        "repository": {"url": backup.repository},
         "drills": {
-            "signing_key": place.path("drill-keys/signing.key"),
-            "public_keys": [place.path("drill-keys/signing.pub")],
+            "signing_key": backup.path("drill-keys/signing.key"),
+            "public_keys": [backup.path("drill-keys/signing.pub")],
         },
     });
-    let file = place.path("drill.yaml");
-    std::fs::write(&file, config.to_string()).unwrap();
-    let (page, ci) = (place.path("drill.html"), place.path("drill.xml"));
-    let files = ["--html", &page, "--junit", &ci];
-    let first = place.json(&[&["--config", &file, "drill"], &files[..]].concat());
+    let config_file = backup.path("drill.yaml");
+    std::fs::write(&config_file, config.to_string()).unwrap();
+
+    let html_file = backup.path("drill.html");
+    let junit_file = backup.path("drill.xml");
+    let report_flags = ["--html", &html_file, "--junit", &junit_file];
+    let first = backup.json(&[&["--config", &config_file, "drill"], &report_flags[..]].concat());
     assert_eq!(first["verdict"], "proven", "{first:#}");
-    let text = std::fs::read_to_string(&page).unwrap();
+    let text = std::fs::read_to_string(&html_file).unwrap();
     assert!(text.contains(wording("drill.passed")), "{text}");
-    let text = std::fs::read_to_string(&ci).unwrap();
+    let text = std::fs::read_to_string(&junit_file).unwrap();
     assert!(text.contains("failures=\"0\" errors=\"0\""), "{text}");
     assert!(text.contains("classname=\"etcdr.drill.latest\" name=\"hashkv.members\""), "{text}");
 
     // Drill IDs have a resolution of one second, and are ordered at random within it.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    let second = place.json(&["--config", &file, "drill"]);
-    // Not signed: whoever trusts a key does not take its word.
-    place.json(&["drill"]);
-    place.run(&["--config", &file, "drill", "--no-report"]).ok();
-    assert_eq!(place.json(&["--config", &file, "drill", "--last"]), second);
-    let history = place.json(&["--config", &file, "drill", "history"]);
+    let second = backup.json(&["--config", &config_file, "drill"]);
+    // This report is unsigned, so a configuration with a public key does not trust it.
+    backup.json(&["drill"]);
+    backup.run(&["--config", &config_file, "drill", "--no-report"]).ok();
+    assert_eq!(backup.json(&["--config", &config_file, "drill", "--last"]), second);
+
+    let history = backup.json(&["--config", &config_file, "drill", "history"]);
     let drills: Vec<_> =
-        history["drills"].as_array().unwrap().iter().map(|one| &one["drill"]).collect();
+        history["drills"].as_array().unwrap().iter().map(|entry| &entry["drill"]).collect();
     assert_eq!(drills, [&second["drill"], &first["drill"]]);
     assert_eq!(history["doubtful"].as_array().unwrap().len(), 1, "{history:#}");
-    let said = place.run(&["--config", &file, "drill", "history"]).ok();
+
+    let output = backup.run(&["--config", &config_file, "drill", "history"]).ok();
     assert!(
-        said.stdout_text().contains(wording("drill.passed-mark"))
-            && said.stderr.contains(wording("drill.report-untrusted"))
+        output.stdout_text().contains(wording("drill.passed-mark"))
+            && output.stderr.contains(wording("drill.report-untrusted"))
     );
-    // A drill that could not be carried out is an error in a CI, and no failure of the backup.
-    let missing = ["drill", "--etcd-bin-dir", "/no/such/folder", "--junit", &ci];
-    let said = place.run(&missing);
-    assert_eq!(said.code, 1, "{said:?}");
-    let text = std::fs::read_to_string(&ci).unwrap();
+
+    // JUnit reports a drill that could not run as an error, not as a failure of the backup.
+    let missing_etcd_args = ["drill", "--etcd-bin-dir", "/no/such/folder", "--junit", &junit_file];
+    let output = backup.run(&missing_etcd_args);
+    assert_eq!(output.code, 1, "{output:?}");
+    let text = std::fs::read_to_string(&junit_file).unwrap();
     assert!(text.contains("<error ") && text.contains("failures=\"0\""), "{text}");
 }
