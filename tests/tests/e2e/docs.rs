@@ -1,4 +1,4 @@
-//! The commands of README, tutorial and runbooks work when somebody types them, from top to bottom.
+//! Tests that the commands in the README, tutorial and runbooks work when they are run in order.
 
 use std::path::Path;
 
@@ -12,44 +12,46 @@ use serde_json::Value;
 
 use crate::{in_namespace, place_with_snapshot};
 
-/// The `sh` code blocks of a document, in order: those below `headings`, or all if it is empty.
-fn blocks(document: &str, headings: &[&str]) -> String {
+/// Concatenates the `sh` code blocks of a document that are under one of `headings`, or all of them
+/// if `headings` is empty.
+fn shell_blocks(document: &str, headings: &[&str]) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(document);
     let text = std::fs::read_to_string(path).unwrap();
     for heading in headings {
         assert!(text.contains(&format!("\n## {heading}\n")), "{document} lacks {heading:?}");
     }
 
-    let mut wanted = headings.is_empty();
+    let mut is_in_selected_section = headings.is_empty();
     let mut language = None;
     let mut script = String::new();
     for line in text.lines() {
         if let Some(fence) = line.strip_prefix("```") {
             language = language.is_none().then_some(fence);
-        } else if language == Some("sh") && wanted {
+        } else if language == Some("sh") && is_in_selected_section {
             script.extend([line, "\n"]);
         } else if let Some(heading) = line.strip_prefix("## ").filter(|_| language.is_none()) {
-            wanted = headings.is_empty() || headings.contains(&heading);
+            is_in_selected_section = headings.is_empty() || headings.contains(&heading);
         }
     }
     assert!(!script.is_empty(), "{document} has no block below {headings:?}");
     script
 }
 
-/// The first block of a document in this language.
-fn block_of(document: &str, language: &str) -> String {
+/// Returns the first code block in `language` from a document.
+fn first_code_block(document: &str, language: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(document);
     let text = std::fs::read_to_string(path).unwrap();
     let (_, rest) = text.split_once(&format!("```{language}\n")).expect("a block");
     rest.split("```").next().unwrap().to_owned()
 }
 
-/// Types the commands into a shell, in an empty directory. Returns what the terminal shows.
+/// Runs `script` in a shell in `dir`, and returns its combined stdout and stderr.
 ///
-/// Exit code 3 is a warning and no failure. `kill` waits for the end of etcd, and `sleep` for the
-/// start of the one at `client`, so that a slow machine passes too.
+/// Exit code 3 from `etcdr` is a warning and does not fail the script. So that the script also
+/// passes on a slow host, `kill` waits for etcd to exit, and `sleep` waits until the etcd at
+/// `client_url` is healthy.
 #[track_caller]
-fn typed(dir: &Path, script: &str, client: &str) -> String {
+fn run_script(dir: &Path, script: &str, client_url: &str) -> String {
     let script = format!(
         "set -eu
         exec 2>&1
@@ -59,60 +61,70 @@ fn typed(dir: &Path, script: &str, client: &str) -> String {
         sleep() {{
             command sleep \"$1\"
             [ \"$1\" = 1 ] || timeout 60 env -u ETCDCTL_ENDPOINTS sh -c \\
-                'until etcdctl --endpoints {client} endpoint health; do sleep 0.2; done' \\
+                'until etcdctl --endpoints {client_url} endpoint health; do sleep 0.2; done' \\
                 >/dev/null 2>&1
         }}\n{script}"
     );
+
     let file = dir.join("typed.sh");
     std::fs::write(&file, script).unwrap();
     let mut shell = command("sh");
     let path = std::env::var("PATH").unwrap_or_default();
     let tools = versions::newest().dir.display();
     shell.env("PATH", format!("{tools}:{path}")).env("UNDER_TEST", etcdr());
-    let said = finish(shell.arg(&file).current_dir(dir), &[]);
-    assert_eq!(said.code, 0, "{}", said.stdout_text());
-    said.stdout_text()
+
+    let output = finish(shell.arg(&file).current_dir(dir), &[]);
+    assert_eq!(output.code, 0, "{}", output.stdout_text());
+    output.stdout_text()
 }
 
 #[track_caller]
-fn assert_shows(shown: &str, parts: &[&str]) {
+fn assert_contains_all(transcript: &str, parts: &[&str]) {
     for part in parts {
-        assert!(shown.contains(part), "{part:?} is not in:\n{shown}");
+        assert!(transcript.contains(part), "{part:?} is not in:\n{transcript}");
     }
 }
 
 #[test]
-fn the_readme_saves_restores_and_checks_as_it_is_typed() {
+fn readme_commands_save_restore_and_verify() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(versions::newest(), 1, dir.path());
     cluster.ctl(&["put", "/a", "1"]);
-    let script = blocks("README.md", &["Back up and restore"]);
+
+    let script = shell_blocks("README.md", &["Back up and restore"]);
     let script = script.replace("http://127.0.0.1:2379", cluster.endpoint());
-    let place = tempfile::tempdir().unwrap();
-    let shown = typed(place.path(), &script, cluster.endpoint());
-    assert_shows(&shown, &["saved revision 2 of cluster default", "etcd-new/c"]);
-    assert!(!place.path().join("etcd-new").exists(), "a dry run has written something");
+    let work_dir = tempfile::tempdir().unwrap();
+    let transcript = run_script(work_dir.path(), &script, cluster.endpoint());
+
+    assert_contains_all(&transcript, &["saved revision 2 of cluster default", "etcd-new/c"]);
+    assert!(!work_dir.path().join("etcd-new").exists(), "a dry run has written something");
 }
 
 #[test]
-fn the_tutorial_gives_the_greetings_back_as_it_is_typed() {
+fn tutorial_commands_restore_the_saved_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let (client, peer) = (free_port().to_string(), free_port().to_string());
-    let script = blocks("docs/start-here.md", &[]);
-    let script = script.replace("12379", &client).replace("12380", &peer);
-    let shown = typed(dir.path(), &script, &format!("http://127.0.0.1:{client}"));
-    assert_shows(&shown, &["saved revision 6 of cluster default", "hello 5", "1000000006"]);
-    assert!(!shown.contains("too late for the snapshot"), "{shown}");
+    let client_port = free_port().to_string();
+    let peer_port = free_port().to_string();
+    let script = shell_blocks("docs/start-here.md", &[]);
+    let script = script.replace("12379", &client_port).replace("12380", &peer_port);
+    let transcript = run_script(dir.path(), &script, &format!("http://127.0.0.1:{client_port}"));
+
+    assert_contains_all(
+        &transcript,
+        &["saved revision 6 of cluster default", "hello 5", "1000000006"],
+    );
+    assert!(!transcript.contains("too late for the snapshot"), "{transcript}");
     assert!(!dir.path().join("etcdr-tutorial").exists(), "the tutorial cleans up");
 }
 
 #[test]
-fn the_point_in_time_example_restores_the_deleted_key() {
+fn point_in_time_example_restores_the_deleted_key() {
     let dir = tempfile::tempdir().unwrap();
-    let (client, peer) = (free_port().to_string(), free_port().to_string());
-    let example = blocks("docs/how-to/point-in-time-recovery.md", &["Try it locally"])
-        .replace("12379", &client)
-        .replace("12380", &peer)
+    let client_port = free_port().to_string();
+    let peer_port = free_port().to_string();
+    let example = shell_blocks("docs/how-to/point-in-time-recovery.md", &["Try it locally"])
+        .replace("12379", &client_port)
+        .replace("12380", &peer_port)
         // `$!` must be the agent, not a subshell that runs the `etcdr` function.
         .replace("etcdr agent", "\"$UNDER_TEST\" agent")
         .replace("do sleep 1; done", "do retry; done");
@@ -125,30 +137,33 @@ fn the_point_in_time_example_restores_the_deleted_key() {
         }}
         {example}"
     );
-    let shown = typed(dir.path(), &script, &format!("http://127.0.0.1:{client}"));
-    assert_shows(&shown, &["@r4", "/app/color\ngreen\n"]);
+
+    let transcript = run_script(dir.path(), &script, &format!("http://127.0.0.1:{client_port}"));
+    assert_contains_all(&transcript, &["@r4", "/app/color\ngreen\n"]);
     assert!(!dir.path().join("etcdr-pitr").exists(), "the example cleans up");
 }
 
-/// A new member has to be started between the commands of the page, and etcd changes no membership
-/// before it has seen the other members for some seconds: a person types such a command again.
+/// The test starts the new member between the documented commands. It also retries `etcdctl` as an
+/// operator would, because etcd rejects membership changes until the members have been connected
+/// for a few seconds.
 #[test]
 #[ignore = "extended: slow"]
-fn the_runbooks_of_drills_work_as_they_are_typed() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 3, Path::new(&place.path("live")));
-    place.watch(&cluster);
+fn drill_and_member_replacement_runbooks_work() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 3, Path::new(&backup.path("live")));
+    backup.watch(&cluster);
     for value in ["1", "2"] {
         cluster.ctl(&["put", "/a", value]);
-        place.save();
+        backup.save();
     }
+
     let peer = &cluster.members[2].peer;
-    let drills = blocks("docs/drills.md", &["Custom checks", "Scenarios"]);
+    let drills = shell_blocks("docs/drills.md", &["Custom checks", "Scenarios"]);
     let page = "docs/how-to/restore-one-member.md";
-    let replace = blocks(page, &["1. Remove the member and add it again"])
+    let replace = shell_blocks(page, &["1. Remove the member and add it again"])
         .replace("LOST=c PEER=https://10.0.0.3:2380", &format!("LOST=m2 PEER={peer}"));
-    let promote = blocks(page, &["3. Promote the new member"]);
-    let client = format!("http://127.0.0.1:{}", free_port());
+    let promote = shell_blocks(page, &["3. Promote the new member"]);
+    let client_url = format!("http://127.0.0.1:{}", free_port());
     let script = format!(
         "export ETCDR_REPOSITORY={} ETCDR_IDENTITY={} ETCDCTL_ENDPOINTS={}
         etcdctl() {{
@@ -162,73 +177,88 @@ fn the_runbooks_of_drills_work_as_they_are_typed() {
         {replace}
         etcd --name m2 --data-dir new-member --initial-cluster-state existing \
             --initial-cluster {} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} \
-            --listen-client-urls {client} --advertise-client-urls {client} >etcd.log 2>&1 &
+            --listen-client-urls {client_url} --advertise-client-urls {client_url} >etcd.log 2>&1 &
         ETCD_PID=$!
         until command etcdctl member list | grep -q ', m2, '; do command sleep 1; done
         {promote}
         etcdctl member list",
-        place.repository,
-        place.path("keys/identity.txt"),
+        backup.repository,
+        backup.path("keys/identity.txt"),
         cluster.endpoint(),
         initial_cluster(&cluster.members),
     );
+
     let dir = tempfile::tempdir().unwrap();
-    let shown = typed(dir.path(), &script, cluster.endpoint());
-    assert_shows(&shown, &["restore verified", "passed: detection of", "promoted in cluster"]);
-    let voters = shown.lines().rev().take(3).filter(|line| line.ends_with("false"));
-    assert_eq!(voters.count(), 3, "{shown}");
+    let transcript = run_script(dir.path(), &script, cluster.endpoint());
+    assert_contains_all(
+        &transcript,
+        &["restore verified", "passed: detection of", "promoted in cluster"],
+    );
+    let voters = transcript.lines().rev().take(3).filter(|line| line.ends_with("false"));
+    assert_eq!(voters.count(), 3, "{transcript}");
     for restored in ["etcd-new/c", "etcd-before/c"] {
-        assert!(dir.path().join(restored).is_dir(), "{restored} is missing: {shown}");
+        assert!(dir.path().join(restored).is_dir(), "{restored} is missing: {transcript}");
     }
 }
 
 #[test]
-fn the_second_repository_gives_everything_back_as_it_is_typed() {
+fn replication_guide_commands_copy_recover_and_repair() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(versions::newest(), 1, dir.path());
     cluster.ctl(&["put", "/a", "1"]);
-    let place = tempfile::tempdir().unwrap();
-    let root = place.path().display().to_string();
+
+    let work_dir = tempfile::tempdir().unwrap();
+    let root = work_dir.path().display().to_string();
     let page = "docs/how-to/second-repository.md";
-    let here = |text: String| {
+    let localize = |text: String| {
         let text =
             text.replace("s3://backups-", &format!("file://{root}/")).replace("/etcd\n", "\n");
         text.replace("/etc/etcdr", &root)
     };
-    let config =
-        format!("{}restore:\n  identities: [{root}/keys/identity.txt]\n", block_of(page, "yaml"));
-    std::fs::write(place.path().join("etcdr.yaml"), here(config)).unwrap();
+
+    let config = format!(
+        "{}restore:\n  identities: [{root}/keys/identity.txt]\n",
+        first_code_block(page, "yaml")
+    );
+    std::fs::write(work_dir.path().join("etcdr.yaml"), localize(config)).unwrap();
     for file in ["eu.env", "us.env"] {
-        std::fs::write(place.path().join(file), "").unwrap();
+        std::fs::write(work_dir.path().join(file), "").unwrap();
     }
+
     let endpoint = cluster.endpoint();
-    let first = format!(
+    let save_snapshot = format!(
         "etcdr keygen --dir keys; etcdr init --recipient keys/recipient.txt
          etcdr snapshot save --endpoints {endpoint}\n"
     );
-    let set_up = blocks(page, &["Set up replication"]);
-    let lost = blocks(page, &["Recover from a lost primary repository"]);
-    let damaged = blocks(page, &["Repair a corrupt snapshot"]);
+    let set_up = shell_blocks(page, &["Set up replication"]);
+    let recover = shell_blocks(page, &["Recover from a lost primary repository"]);
+    let repair = shell_blocks(page, &["Repair a corrupt snapshot"]);
     let script = format!(
-        "{first}{set_up}
+        "{save_snapshot}{set_up}
          mv eu lost
          id=$(basename lost/default/manifests/*.json .json)
          \"$UNDER_TEST\" restore \"$id\" --data-dir x --name x \
              --initial-cluster x=http://h:1 && exit 9
-         {lost}
+         {recover}
          for image in eu/default/images/*; do echo x > \"$image\"; done
-         {damaged}"
+         {repair}"
     );
-    let shown = typed(place.path(), &here(script), endpoint);
-    assert_shows(&shown, &["1 copied", "Repository second has", "is valid at level object"]);
-    assert!(place.path().join("restored/a/member/snap/db").exists(), "{shown}");
+
+    let transcript = run_script(work_dir.path(), &localize(script), endpoint);
+    assert_contains_all(
+        &transcript,
+        &["1 copied", "Repository second has", "is valid at level object"],
+    );
+    assert!(work_dir.path().join("restored/a/member/snap/db").exists(), "{transcript}");
 }
 
-/// A machine of its own for a shell: `/etc` and `/var/lib` are folders of the place, and etcd's old
-/// data are in `/var/lib/etcd`, a mount point where `mounted`. Programs that would stop and start
-/// etcd write down whether there were data to start with.
-fn machine(mounted: bool) -> String {
-    let mount = if mounted { "mount -t tmpfs none /var/lib/etcd || exit 99" } else { "" };
+/// Returns a shell prelude that simulates a dedicated host.
+///
+/// `/etc` and `/var/lib` are bind mounts of directories in the fixture. etcd's old data is in
+/// `/var/lib/etcd`, which is a mount point if `is_mount_point` is set. The commands that stop and
+/// start etcd are stubs, and a start records whether the database existed.
+fn fake_host_script(is_mount_point: bool) -> String {
+    let mount = if is_mount_point { "mount -t tmpfs none /var/lib/etcd || exit 99" } else { "" };
     format!(
         "mkdir -p etc lib && cp /etc/passwd /etc/group /etc/hosts /etc/nsswitch.conf etc/
         mkdir -p lib/etcd etc/kubernetes/manifests etc/kubernetes/pki/etcd
@@ -249,46 +279,50 @@ fn machine(mounted: bool) -> String {
     )
 }
 
-/// How the restores of a page are typed, and whether etcd is started afterwards: the lines after
-/// one that fails are pasted all the same.
-const SLIPS: [(&str, bool); 3] = [
+/// A correct and two mistyped restore commands, each with whether etcd must be started afterwards.
+/// When a block is pasted, the lines after a failed command still run.
+const RESTORE_VARIANTS: [(&str, bool); 3] = [
     ("etcdr restore now", true),
     ("etcdr restore nwo", false),
     ("etcdr restore now --no-such-flag", false),
 ];
 
-/// A text of a page with the repository and the identity of the place.
-fn as_here(text: &str, place: &Backup) -> String {
-    text.replace("s3://backups/etcd", &place.repository)
+/// Replaces the repository, cluster name and decryption key in documented commands with the
+/// fixture's.
+fn adapt_to_fixture(text: &str, backup: &Backup) -> String {
+    text.replace("s3://backups/etcd", &backup.repository)
         .replace("ETCDR_CLUSTER=prod", "ETCDR_CLUSTER=default")
-        .replace("identity.txt", &place.path("keys/identity.txt"))
+        .replace("identity.txt", &backup.path("keys/identity.txt"))
 }
 
-/// Before anything is stopped, a member that is left is saved.
+/// The guide takes a snapshot of a surviving member before it stops anything.
 #[test]
-fn the_page_for_kubernetes_saves_what_is_left_first() {
-    let (certs, place) = (Certs::new(), Backup::new());
-    let live = place.path("live");
+fn kubernetes_guide_saves_the_surviving_data_first() {
+    let certs = Certs::new();
+    let backup = Backup::new();
+    let live = backup.path("live");
     let extra = Extra::mutual_tls(&certs);
     let cluster = Cluster::new_with(versions::newest(), 1, Path::new(&live), extra);
     cluster.ctl(&["put", "/a", "1"]);
-    std::fs::create_dir(place.path("pki")).unwrap();
+
+    std::fs::create_dir(backup.path("pki")).unwrap();
     for (file, name) in [
         (&certs.ca, "ca.crt"),
         (&certs.client.cert, "healthcheck-client.crt"),
         (&certs.client.key, "healthcheck-client.key"),
     ] {
-        std::fs::copy(file, Path::new(&place.path("pki")).join(name)).unwrap();
+        std::fs::copy(file, Path::new(&backup.path("pki")).join(name)).unwrap();
     }
-    let save = blocks("docs/how-to/restore-kubernetes.md", &["1. Save the surviving data"]);
+
+    let save = shell_blocks("docs/how-to/restore-kubernetes.md", &["1. Save the surviving data"]);
     let save = save.replace("https://127.0.0.1:2379", cluster.endpoint());
-    let script = format!("{}\n{}", machine(false), as_here(&save, &place));
-    let Some(said) = in_namespace(&place, &script) else { return };
-    said.ok().saying("saved revision 2");
+    let script = format!("{}\n{}", fake_host_script(false), adapt_to_fixture(&save, &backup));
+    let Some(output) = in_namespace(&backup, &script) else { return };
+    output.ok().saying("saved revision 2");
 }
 
-/// Pages, and the headings whose blocks are pasted.
-const RECIPES: [(&str, &[&str]); 3] = [
+/// The restore guides, each with the headings whose code blocks are run.
+const RESTORE_RECIPES: [(&str, &[&str]); 3] = [
     (
         "docs/how-to/restore-a-cluster.md",
         &["3. Stop the old cluster", "4. Restore the data", "5. Start etcd"],
@@ -307,42 +341,48 @@ const RECIPES: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// The blocks as they stand on the page, one after the other, whatever one of them says.
+/// Runs the code blocks of each guide in order, and continues even if a command fails.
 #[test]
 #[ignore = "extended: slow"]
-fn the_pages_restore_what_they_say_or_start_nothing() {
-    let (place, _) = place_with_snapshot(versions::newest());
+fn restore_guides_start_etcd_only_after_a_successful_restore() {
+    let (backup, _) = place_with_snapshot(versions::newest());
     let file = Source::of(versions::newest()).file.display().to_string();
-    place.run(&["snapshot", "restore", &file, "--data-dir", "old"]).ok();
-    for ((page, headings), mounted) in
-        RECIPES.into_iter().flat_map(|recipe| [(recipe, false), (recipe, true)])
+    backup.run(&["snapshot", "restore", &file, "--data-dir", "old"]).ok();
+
+    for ((page, headings), is_mount_point) in
+        RESTORE_RECIPES.into_iter().flat_map(|recipe| [(recipe, false), (recipe, true)])
     {
-        for (typed, starts) in SLIPS {
-            let recipe = blocks(page, headings).replace("etcdr restore now", typed);
+        for (restore_command, should_start) in RESTORE_VARIANTS {
+            let recipe = shell_blocks(page, headings).replace("etcdr restore now", restore_command);
             let script = format!(
                 "{}\nexport ETCDR_CLUSTER=default\n{}\ncd \"$PLACE\"
                 [ -e /etc/kubernetes/manifests/etcd.yaml ] || echo no manifest
                 \"$BINARY\" snapshot status -w json /var/lib/etcd/member/snap/db",
-                machine(mounted),
-                as_here(&recipe, &place)
+                fake_host_script(is_mount_point),
+                adapt_to_fixture(&recipe, &backup)
             );
-            for left in ["lib", "etc", "started"] {
-                let left = place.path(left);
-                let _ = std::fs::remove_dir_all(&left).or_else(|_| std::fs::remove_file(left));
+
+            for leftover in ["lib", "etc", "started"] {
+                let leftover = backup.path(leftover);
+                let _ =
+                    std::fs::remove_dir_all(&leftover).or_else(|_| std::fs::remove_file(leftover));
             }
-            let Some(said) = in_namespace(&place, &script) else { return };
-            let case = format!("{headings:?}, mounted: {mounted}, {typed}\n{said:?}");
-            let shown = said.stdout_text();
-            let began = if page.contains("kubernetes") {
-                !shown.contains("no manifest")
+
+            let Some(output) = in_namespace(&backup, &script) else { return };
+            let case =
+                format!("{headings:?}, mounted: {is_mount_point}, {restore_command}\n{output:?}");
+            let transcript = output.stdout_text();
+            let has_started = if page.contains("kubernetes") {
+                !transcript.contains("no manifest")
             } else {
-                std::fs::read_to_string(place.path("started"))
-                    .is_ok_and(|found| found.contains("member/snap/db"))
+                std::fs::read_to_string(backup.path("started"))
+                    .is_ok_and(|text| text.contains("member/snap/db"))
             };
-            assert_eq!(began, starts, "{case}");
-            let status: Value = serde_json::from_str(shown.lines().last().unwrap()).unwrap();
+            assert_eq!(has_started, should_start, "{case}");
+
+            let status: Value = serde_json::from_str(transcript.lines().last().unwrap()).unwrap();
             let restored = status["revision"].as_i64().unwrap() > 1_000_000_000;
-            assert_eq!(restored, starts, "the old data, or none: {case}");
+            assert_eq!(restored, should_start, "the old data, or none: {case}");
         }
     }
 }

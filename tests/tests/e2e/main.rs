@@ -1,5 +1,7 @@
-//! The binary and real etcd, end to end, as a user meets them. One test binary: it shares the
-//! sources that are made once, and links once.
+//! End-to-end tests that run the `etcdr` binary against real etcd.
+//!
+//! All modules form one test binary, so that the source snapshots are created only once and the
+//! tests are linked only once.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "all of it is tests, helpers too")]
 
 mod agent;
@@ -44,87 +46,99 @@ use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::versions::{self, EtcdVersion};
 use serde_json::Value;
 
-/// A single member named `m0` under the place's directory.
-fn one_member(place: &Backup) -> Vec<MemberAt> {
-    vec![MemberAt::new("m0", Path::new(&place.path("restored/m0")).to_owned())]
+/// Returns the layout of a single member, `m0`, with its data directory under `restored/`.
+fn one_member(backup: &Backup) -> Vec<MemberAt> {
+    vec![MemberAt::new("m0", Path::new(&backup.path("restored/m0")).to_owned())]
 }
 
-/// Members `m0` to `m2` under the place's directory.
-fn three_members(place: &Backup) -> Vec<MemberAt> {
-    let dir = PathBuf::from(place.path("restored"));
+/// Returns the layout of three members, `m0` to `m2`, with data directories under `restored/`.
+fn three_members(backup: &Backup) -> Vec<MemberAt> {
+    let dir = PathBuf::from(backup.path("restored"));
     (0..3).map(|n| MemberAt::new(&format!("m{n}"), dir.join(format!("m{n}")))).collect()
 }
 
-/// Restores into the directories of all these members and returns the receipt. Warnings are fine.
+/// Restores `source` into the data directories of all `members` and returns the receipt. Panics if
+/// the restore fails, but accepts warnings.
 #[track_caller]
-fn restore(place: &Backup, source: &[&str], members: &[MemberAt], more: &[&str]) -> Value {
-    let said = try_restore(place, source, members, more);
-    let said = if said.code == 3 { said } else { said.ok() };
-    let receipt = said.json();
+fn restore(backup: &Backup, source: &[&str], members: &[MemberAt], extra_args: &[&str]) -> Value {
+    let output = try_restore(backup, source, members, extra_args);
+    let output = if output.code == 3 { output } else { output.ok() };
+
+    let receipt = output.json();
     assert_valid(&receipt);
     receipt
 }
 
-fn try_restore(place: &Backup, source: &[&str], members: &[MemberAt], more: &[&str]) -> Said {
+/// Runs `etcdr restore` for all `members` and returns its output without checking the exit code.
+fn try_restore(
+    backup: &Backup,
+    source: &[&str],
+    members: &[MemberAt],
+    extra_args: &[&str],
+) -> Said {
     let dir = members[0].data_dir.parent().expect("a parent").display().to_string();
     let cluster = initial_cluster(members);
-    let all = ["--all-members", &dir, "--initial-cluster", &cluster, "--output", "json"];
-    place.run(&[&["restore"], source, &all, more].concat())
+    let common_args = ["--all-members", &dir, "--initial-cluster", &cluster, "--output", "json"];
+
+    backup.run(&[&["restore"], source, &common_args, extra_args].concat())
 }
 
-/// Boots what was restored.
+/// Starts an etcd cluster on the restored data directories of `members`.
 fn boot(version: &EtcdVersion, members: Vec<MemberAt>) -> Cluster {
     Cluster::boot(version, members, Extra::default())
 }
 
-/// Hash and compact revision as a report gives them.
+/// Returns the hash and the compact revision from the `hash_kv` field of a report.
 #[track_caller]
 fn hash_of(report: &Value) -> (u64, i64) {
-    let hash = &report["hash_kv"];
-    let value = hash["hash"].as_u64().unwrap_or_else(|| panic!("no hash in {report}"));
-    (value, hash["compact_revision"].as_i64().expect("a compact revision"))
+    let hash_kv = &report["hash_kv"];
+    let value = hash_kv["hash"].as_u64().unwrap_or_else(|| panic!("no hash in {report}"));
+    (value, hash_kv["compact_revision"].as_i64().expect("a compact revision"))
 }
 
-/// A place whose repository holds one snapshot, imported from the source of this version.
+/// Creates a repository, imports the source snapshot for `version` into it, and returns the fixture
+/// and the snapshot ID.
 fn place_with_snapshot(version: &EtcdVersion) -> (Backup, String) {
-    let place = Backup::new();
+    let backup = Backup::new();
     let source = etcdr_tests::source::Source::of(version);
     let file = source.file.display().to_string();
-    let id = place.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
-    (place, id)
+    let id = backup.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
+    (backup, id)
 }
 
-/// A member that the commands of the place speak to.
-fn one_member_cluster(place: &mut Backup) -> Cluster {
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-    place.watch(&cluster);
+/// Starts a single-member cluster and points the commands of `backup` at it.
+fn one_member_cluster(backup: &mut Backup) -> Cluster {
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    backup.watch(&cluster);
     cluster
 }
 
-/// Fails unless the directory that targets are written into is not there or empty: nothing half
-/// made.
+/// Asserts that the `restored/` directory is missing or empty, so no partial restore remains.
 #[track_caller]
-fn assert_nothing_restored(place: &Backup) {
-    let dir = PathBuf::from(place.path("restored"));
-    let left: Vec<_> =
+fn assert_nothing_restored(backup: &Backup) {
+    let dir = PathBuf::from(backup.path("restored"));
+
+    let leftovers: Vec<_> =
         dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    assert!(left.is_empty(), "left behind: {left:?}");
+    assert!(leftovers.is_empty(), "left behind: {leftovers:?}");
 }
 
-/// Runs a shell script as root of a user and mount namespace, in the place's directory; `$1` is the
-/// binary. The script ends with 99 when it cannot mount something.
+/// Runs a shell script as root in a new user and mount namespace, in the directory of `backup`.
+/// `$1` is the path of the `etcdr` binary. The script must exit with code 99 if a mount fails.
 ///
 /// Returns `None`, and records a skip, where namespaces are unavailable.
-fn in_namespace(place: &Backup, script: &str) -> Option<Said> {
+fn in_namespace(backup: &Backup, script: &str) -> Option<Said> {
     if !namespaces::available() {
         return None;
     }
+
     let mut unshare = command("unshare");
-    unshare.args(["-Urm", "/bin/sh", "-uc", script, "sh"]).arg(etcdr()).current_dir(place.dir());
-    unshare.env("ETCDR_IDENTITY", place.path("keys/identity.txt"));
-    unshare.env("ETCDR_REPOSITORY", &place.repository);
-    let said = finish(&mut unshare, &[]);
-    let refused = said.code == 99 || said.stderr.contains("unshare");
-    assert!(!refused, "nothing can be mounted here: {}", said.stderr);
-    Some(said)
+    unshare.args(["-Urm", "/bin/sh", "-uc", script, "sh"]).arg(etcdr()).current_dir(backup.dir());
+    unshare.env("ETCDR_IDENTITY", backup.path("keys/identity.txt"));
+    unshare.env("ETCDR_REPOSITORY", &backup.repository);
+
+    let output = finish(&mut unshare, &[]);
+    let mount_failed = output.code == 99 || output.stderr.contains("unshare");
+    assert!(!mount_failed, "nothing can be mounted here: {}", output.stderr);
+    Some(output)
 }
