@@ -1,4 +1,4 @@
-//! Flags of etcdctl and etcdutl have their effect in every position and spelling.
+//! Flags of etcdctl and etcdutl work in every position and spelling that those tools accept.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};
@@ -12,10 +12,10 @@ use etcdr_tests::process::{command, finish};
 use etcdr_tests::source::Source;
 use etcdr_tests::versions::newest;
 
-use super::bare;
+use super::unconfigured_fixture;
 
 #[test]
-fn a_restore_writes_the_directory_that_etcdutl_writes() {
+fn restore_writes_the_same_directory_as_etcdutl() {
     let file = Source::of(newest()).file.display().to_string();
     let cases = [
         ("--data-dir a snapshot restore FILE", "a"),
@@ -26,38 +26,40 @@ fn a_restore_writes_the_directory_that_etcdutl_writes() {
         ("--name m --initial-cluster m=http://localhost:2380 s r FILE --data-dir=", "m.etcd"),
         ("--initial-cluster-token= --data-dir d snapshot restore FILE", "d"),
     ];
-    let (ours, theirs) = (bare(), tempfile::tempdir().unwrap());
+
+    let backup = unconfigured_fixture();
+    let etcdutl_dir = tempfile::tempdir().unwrap();
     for (line, directory) in cases {
         let line = line.replace("FILE", &file);
-        let words: Vec<_> = line.split(' ').collect();
-        finish(command(newest().restorer()).args(&words).current_dir(&theirs), &[]).ok();
-        ours.run(&words).ok();
+        let args: Vec<_> = line.split(' ').collect();
+        finish(command(newest().restorer()).args(&args).current_dir(&etcdutl_dir), &[]).ok();
+        backup.run(&args).ok();
 
-        for root in [theirs.path(), ours.dir()] {
+        for root in [etcdutl_dir.path(), backup.dir()] {
             assert!(root.join(directory).join("member/snap/db").is_file(), "{line}");
         }
     }
 }
 
 #[test]
-fn a_token_replaces_user_and_password() {
-    let place = bare();
-    let cluster = Cluster::new(newest(), 1, Path::new(&place.path("live")));
+fn auth_token_replaces_user_and_password() {
+    let backup = unconfigured_fixture();
+    let cluster = Cluster::new(newest(), 1, Path::new(&backup.path("live")));
     for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
         cluster.ctl(&line.split(' ').collect::<Vec<_>>());
     }
-    let token = authenticate(cluster.endpoint());
+    let token = fetch_root_token(cluster.endpoint());
 
     for (token, exit_code) in [("not-a-token.1", 1), (token.as_str(), 0)] {
         let flags = ["--endpoints", cluster.endpoint(), "--auth-jwt-token", token];
-        let output = place.run(&[&flags[..], &["snapshot", "save", "saved.db"]].concat());
+        let output = backup.run(&[&flags[..], &["snapshot", "save", "saved.db"]].concat());
         assert!(!output.ends_with(exit_code).stderr.contains(token));
-        assert_eq!(place.dir().join("saved.db").exists(), exit_code == 0);
+        assert_eq!(backup.dir().join("saved.db").exists(), exit_code == 0);
     }
 }
 
-/// Gets a token for root from etcd's JSON gateway.
-fn authenticate(endpoint: &str) -> String {
+/// Requests an authentication token for the root user from etcd's JSON gateway.
+fn fetch_root_token(endpoint: &str) -> String {
     let body = r#"{"name": "root", "password": "secret"}"#;
     let mut stream = std::net::TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
     let request = format!(
@@ -75,10 +77,11 @@ fn authenticate(endpoint: &str) -> String {
 #[test]
 fn endpoints_are_discovered_in_srv_records() {
     namespaces::isolated(|| {
-        let (place, certs) = (bare(), Certs::new());
-        let plain = Cluster::new(newest(), 1, Path::new(&place.path("plain")));
+        let backup = unconfigured_fixture();
+        let certs = Certs::new();
+        let plain = Cluster::new(newest(), 1, Path::new(&backup.path("plain")));
         let extra = Extra::mutual_tls(&certs);
-        let tls = Cluster::new_with(newest(), 1, Path::new(&place.path("tls")), extra);
+        let tls = Cluster::new_with(newest(), 1, Path::new(&backup.path("tls")), extra);
         tls.ctl(&["put", "a", "b"]);
 
         std::fs::write("/etc/resolv.conf", "nameserver 127.0.0.1\nsearch test\n").unwrap();
@@ -89,8 +92,9 @@ fn endpoints_are_discovered_in_srv_records() {
             ("_etcd-client-ssl._tcp.localhost", port(&tls).unwrap()),
         ]);
 
-        // The flags, and the revision of the cluster that they select. The server's certificate
-        // contains `localhost`, and not `tls.test`.
+        // Each case has the flags and the revision of the cluster that they select, or `None` if
+        // the save must fail. The server certificate is valid for `localhost` but not for
+        // `tls.test`.
         let cases = [
             ("-d plain.test", Some(1)),
             ("--discovery-srv plain --endpoints 127.0.0.1:1", Some(1)),
@@ -102,7 +106,7 @@ fn endpoints_are_discovered_in_srv_records() {
         ];
         for (flags, revision) in cases {
             let line = format!("{flags} snapshot save saved.db -o json");
-            let mut save = place.command(&line.split(' ').collect::<Vec<_>>());
+            let mut save = backup.command(&line.split(' ').collect::<Vec<_>>());
             save.env("ETCDCTL_CACERT", &certs.ca);
             save.env("ETCDCTL_CERT", &certs.client.cert).env("ETCDCTL_KEY", &certs.client.key);
 
@@ -115,8 +119,8 @@ fn endpoints_are_discovered_in_srv_records() {
     });
 }
 
-/// Starts a name server whose SRV records point to these ports of `localhost`. It truncates UDP
-/// responses for TLS services, so that those lookups need TCP.
+/// Starts a DNS server whose SRV records point to the given ports on `localhost`. The server
+/// truncates UDP responses for TLS services, so that those lookups need TCP.
 fn serve_srv_records(records: Vec<(&'static str, u16)>) {
     let udp = UdpSocket::bind("127.0.0.1:53").unwrap();
     let tcp = TcpListener::bind("127.0.0.1:53").unwrap();
@@ -125,7 +129,7 @@ fn serve_srv_records(records: Vec<(&'static str, u16)>) {
     thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((length, client)) = udp.recv_from(&mut query) {
-            let mut response = respond(&udp_records, &query[..length]);
+            let mut response = build_dns_response(&udp_records, &query[..length]);
             if query[..length].windows(4).any(|part| part == b"-ssl") {
                 response.truncate(length);
                 response[2] |= 0x02;
@@ -140,15 +144,16 @@ fn serve_srv_records(records: Vec<(&'static str, u16)>) {
             let mut query = vec![0; u16::from_be_bytes(length).into()];
             stream.read_exact(&mut query).unwrap();
 
-            let response = respond(&records, &query);
+            let response = build_dns_response(&records, &query);
             stream.write_all(&u16::try_from(response.len()).unwrap().to_be_bytes()).unwrap();
             stream.write_all(&response).unwrap();
         }
     });
 }
 
-fn respond(records: &[(&str, u16)], query: &[u8]) -> Vec<u8> {
-    let encode = |name: &str| -> Vec<u8> {
+/// Builds the response to a DNS query: the matching SRV record, or NXDOMAIN if there is none.
+fn build_dns_response(records: &[(&str, u16)], query: &[u8]) -> Vec<u8> {
+    let encode_name = |name: &str| -> Vec<u8> {
         let labels = name.split('.').chain([""]);
         labels
             .flat_map(|label| [&[label.len().try_into().unwrap()], label.as_bytes()].concat())
@@ -157,13 +162,14 @@ fn respond(records: &[(&str, u16)], query: &[u8]) -> Vec<u8> {
     let mut response = query.to_vec();
     response[2] |= 0x80;
 
-    match records.iter().find(|(name, _)| query[12..].starts_with(&encode(name))) {
+    match records.iter().find(|(name, _)| query[12..].starts_with(&encode_name(name))) {
         None => response[3] = 3,
         Some((_, port)) => {
             response[7] = 1;
-            // Owner, type, class, TTL (two words), length, priority, weight, port.
+            // The 16-bit fields are owner, type, class, TTL (two fields), length, priority, weight
+            // and port.
             response.extend([0xc00c, 33, 1, 0, 60, 17, 0, 0, *port].map(u16::to_be_bytes).concat());
-            response.extend(encode("localhost"));
+            response.extend(encode_name("localhost"));
         }
     }
     response
