@@ -1,5 +1,5 @@
-//! What `make dist` publishes, packed from the binary under test: each package is unpacked or
-//! installed as its user would do it, and the program in it runs wherever the package says so.
+//! Tests the packages of `make dist`, built from the binary under test. Each package is extracted
+//! or installed as a user would, and its binary must run on every system that the package supports.
 
 mod workflows;
 
@@ -12,142 +12,154 @@ use serde_json::Value;
 
 use crate::in_namespace;
 
-fn script(name: &str) -> PathBuf {
+fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(name)
 }
 
-/// What the check says that packages go through.
+/// Runs `scripts/needed-libc`, which prints the glibc version that a binary requires.
 fn needed_libc(program: &Path) -> Said {
-    run(&script("needed-libc"), &[&program.display().to_string()])
+    run(&script_path("needed-libc"), &[&program.display().to_string()])
 }
 
-/// Packs the binary into the folder `dist` of the place, compressed in a hurry.
-fn pack(place: &Backup, signed: bool) -> PathBuf {
-    let out = place.dir().join("dist");
-    let mut dist = command(script("dist"));
-    dist.arg(etcdr()).arg(&out).env("ETCDR_DIST_PACKER", "gzip 1");
+/// Builds the packages with fast compression, and returns the directory that contains them.
+fn build_packages(backup: &Backup, signed: bool) -> PathBuf {
+    let dist_dir = backup.dir().join("dist");
+    let mut dist = command(script_path("dist"));
+    dist.arg(etcdr()).arg(&dist_dir).env("ETCDR_DIST_PACKER", "gzip 1");
     dist.env("ETCD_BIN_DIR", &versions::newest().dir);
-    // The binary under test was made for this machine.
+    // The binary under test was built for this host's glibc.
     dist.env("ETCDR_DIST_GLIBC", needed_libc(etcdr()).ok().stdout_text().trim());
     if signed {
-        dist.env("ETCDR_DIST_KEY", place.path("keys/signing.key"));
+        dist.env("ETCDR_DIST_KEY", backup.path("keys/signing.key"));
     }
     finish(&mut dist, &[]).ok();
-    out
+    dist_dir
 }
 
-/// The one package whose name ends so.
+/// Returns the path of the only package whose name ends with `suffix`.
 #[track_caller]
-fn package(out: &Path, ending: &str) -> String {
-    let all = out.read_dir().unwrap().map(|entry| entry.unwrap().path().display().to_string());
-    let found: Vec<_> = all.filter(|path| path.ends_with(ending)).collect();
-    assert_eq!(found.len(), 1, "{ending}: {found:?}");
-    found[0].clone()
+fn find_package(dist_dir: &Path, suffix: &str) -> String {
+    let paths =
+        dist_dir.read_dir().unwrap().map(|entry| entry.unwrap().path().display().to_string());
+    let matches: Vec<_> = paths.filter(|path| path.ends_with(suffix)).collect();
+    assert_eq!(matches.len(), 1, "{suffix}: {matches:?}");
+    matches[0].clone()
 }
 
 #[track_caller]
-fn tool(program: &str, args: &[&str]) -> Said {
+fn run_tool(program: &str, args: &[&str]) -> Said {
     run(Path::new(program), args).ok()
 }
 
-/// Makes a folder in the place and unpacks an archive into it.
-fn unpack(place: &Backup, name: &str, archive: &str) -> PathBuf {
-    let folder = place.dir().join(name);
-    std::fs::create_dir(&folder).unwrap();
-    tool("tar", &["-xf", archive, "-C", &folder.display().to_string()]);
-    folder
+/// Extracts a tarball into the new directory `name`, and returns that directory.
+fn unpack(backup: &Backup, name: &str, archive: &str) -> PathBuf {
+    let dir = backup.dir().join(name);
+    std::fs::create_dir(&dir).unwrap();
+    run_tool("tar", &["-xf", archive, "-C", &dir.display().to_string()]);
+    dir
 }
 
 #[track_caller]
-fn assert_same_program(program: &Path) {
+fn assert_same_version(program: &Path) {
     let version = |program: &Path| run(program, &["--version"]).ok().stdout_text();
     assert_eq!(version(program), version(etcdr()));
 }
 
 #[test]
 #[ignore = "extended: packaging"]
-fn what_is_published_is_complete_and_runs() {
-    let place = Backup::new();
+fn published_packages_are_complete_and_run() {
+    let backup = Backup::new();
     let signed = skip::has_optional_tool("minisign");
-    let out = pack(&place, signed);
-    if signed {
-        let (sums, key) = (out.join("SHA256SUMS"), place.path("keys/signing.pub"));
-        tool("minisign", &["-V", "-p", &key, "-m", &sums.display().to_string()]);
-        std::fs::remove_file(out.join("SHA256SUMS.minisig")).unwrap();
-    }
-    let mut sums = command("sha256sum");
-    let checked = finish(sums.args(["-c", "SHA256SUMS"]).current_dir(&out), &[]).ok();
-    let packages = out.read_dir().unwrap().count() - 1;
-    assert_eq!(checked.stdout_text().lines().count(), packages, "{checked:?}");
-    assert_same_program(Path::new(&package(&out, &format!("{}-linux", std::env::consts::ARCH))));
+    let dist_dir = build_packages(&backup, signed);
 
-    let archive = unpack(&place, "archive", &package(&out, "linux.tar.gz"));
-    let folder = archive.read_dir().unwrap().next().unwrap().unwrap().path();
-    assert_same_program(&folder.join("etcdr"));
-    for file in ["LICENSE-MIT", "README.md", "examples/config/production.yaml"] {
-        assert!(folder.join(file).is_file(), "{file}");
+    if signed {
+        let sums = dist_dir.join("SHA256SUMS");
+        let key = backup.path("keys/signing.pub");
+        run_tool("minisign", &["-V", "-p", &key, "-m", &sums.display().to_string()]);
+        std::fs::remove_file(dist_dir.join("SHA256SUMS.minisig")).unwrap();
     }
-    let completions = std::fs::read_to_string(folder.join("completions/etcdr.bash")).unwrap();
+
+    let mut sums = command("sha256sum");
+    let checked = finish(sums.args(["-c", "SHA256SUMS"]).current_dir(&dist_dir), &[]).ok();
+    let packages = dist_dir.read_dir().unwrap().count() - 1;
+    assert_eq!(checked.stdout_text().lines().count(), packages, "{checked:?}");
+    assert_same_version(Path::new(&find_package(
+        &dist_dir,
+        &format!("{}-linux", std::env::consts::ARCH),
+    )));
+
+    let archive = unpack(&backup, "archive", &find_package(&dist_dir, "linux.tar.gz"));
+    let dir = archive.read_dir().unwrap().next().unwrap().unwrap().path();
+    assert_same_version(&dir.join("etcdr"));
+    for file in ["LICENSE-MIT", "README.md", "examples/config/production.yaml"] {
+        assert!(dir.join(file).is_file(), "{file}");
+    }
+    let completions = std::fs::read_to_string(dir.join("completions/etcdr.bash")).unwrap();
     assert!(completions.contains("snapshot"), "{completions}");
 
-    check_image(&place, "plain", &package(&out, "linux-image.tar"), &["etcdr"]);
+    check_image(&backup, "plain", &find_package(&dist_dir, "linux-image.tar"), &["etcdr"]);
     let programs = ["etcdr", "etcd", "etcdctl"];
-    check_image(&place, "with-etcd", &package(&out, "image-etcd.tar"), &programs);
+    check_image(&backup, "with-etcd", &find_package(&dist_dir, "image-etcd.tar"), &programs);
+
     let packages = [
         (".deb", "dpkg-deb", "dpkg-deb -x \"$1\" ."),
         (".rpm", "rpmbuild", "rpm2archive - <\"$1\" | tar -xz"),
     ];
-    for (ending, maker, unpacker) in packages {
-        if skip::has_optional_tool(maker) {
-            check_installed(&place, &package(&out, ending), unpacker);
+    for (suffix, required_tool, extract_script) in packages {
+        if skip::has_optional_tool(required_tool) {
+            check_installed(&backup, &find_package(&dist_dir, suffix), extract_script);
         }
     }
+
     if skip::has_optional_tool("dpkg-deb") {
         for debian in ["bullseye", "trixie"] {
-            check_in_debian(&place, debian, &package(&out, ".deb"));
+            check_in_debian(&backup, debian, &find_package(&dist_dir, ".deb"));
         }
     }
 }
 
-/// Installs the package in a Debian of its own. Where the C library is too old for the program, the
-/// package says so, and elsewhere the program runs.
-fn check_in_debian(place: &Backup, debian: &str, package: &str) {
+/// Installs the package in a Debian chroot. If glibc is too old there, the installation must fail
+/// on that dependency. Otherwise the installed binary must run.
+fn check_in_debian(backup: &Backup, debian: &str, package: &str) {
     let system = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.cache/debian");
     let system = system.join(debian).with_extension("tar");
     if !system.is_file() {
         return skip::record(&format!("`make setup` could not build a Debian {debian} system"));
     }
-    // dpkg gives files to the package's user, so a root of one's own has to have other users too.
-    let root = tool("id", &["-u"]).stdout_text().trim() == "0";
-    let start = if root { "env" } else { "unshare -Ur --map-auto" };
+
+    // dpkg assigns files to the package's user, so a user namespace must map more users than root.
+    let is_root = run_tool("id", &["-u"]).stdout_text().trim() == "0";
+    let as_root = if is_root { "env" } else { "unshare -Ur --map-auto" };
     let install = format!(
-        "mkdir {debian}; {start} tar -C {debian} -xf \"$1\"; cp \"$2\" {debian}/tmp/etcdr.deb
-        {start} chroot {debian} sh -c 'dpkg-query -W -f \"\\${{Version}}\\n\" libc6
+        "mkdir {debian}; {as_root} tar -C {debian} -xf \"$1\"; cp \"$2\" {debian}/tmp/etcdr.deb
+        {as_root} chroot {debian} sh -c 'dpkg-query -W -f \"\\${{Version}}\\n\" libc6
             dpkg -i /tmp/etcdr.deb >&2 && etcdr --version && id etcdr'"
     );
     let mut shell = command("sh");
-    shell.args(["-ec", &install, "sh"]).arg(&system).arg(package).current_dir(place.dir());
-    let said = finish(&mut shell, &[]);
-    let has = said.stdout_text().lines().next().expect("the version of libc6").to_owned();
-    let needs = needed_libc(etcdr()).ok().stdout_text().trim().to_owned();
-    if needs == "none" || numbers(&needs) <= numbers(&has) {
-        assert!(said.ok().stdout_text().contains("(etcdr)"), "{debian} has no user etcdr");
+    shell.args(["-ec", &install, "sh"]).arg(&system).arg(package).current_dir(backup.dir());
+    let output = finish(&mut shell, &[]);
+
+    let installed_libc =
+        output.stdout_text().lines().next().expect("the version of libc6").to_owned();
+    let required_libc = needed_libc(etcdr()).ok().stdout_text().trim().to_owned();
+    if required_libc == "none" || major_minor(&required_libc) <= major_minor(&installed_libc) {
+        assert!(output.ok().stdout_text().contains("(etcdr)"), "{debian} has no user etcdr");
     } else {
-        said.ends_with(1).saying(&format!("depends on libc6 (>= {needs})"));
+        output.ends_with(1).saying(&format!("depends on libc6 (>= {required_libc})"));
     }
 }
 
-/// The first two numbers of a version.
-fn numbers(version: &str) -> Vec<u32> {
-    let numbers = version.split(|c: char| !c.is_ascii_digit());
-    numbers.take(2).map(|number| number.parse().expect("a number")).collect()
+/// Returns the first two numbers of a version string.
+fn major_minor(version: &str) -> Vec<u32> {
+    let parts = version.split(|c: char| !c.is_ascii_digit());
+    parts.take(2).map(|number| number.parse().expect("a number")).collect()
 }
 
 #[test]
 #[ignore = "extended: packaging"]
-fn a_program_that_old_systems_cannot_start_is_not_published() {
-    let place = Backup::new();
-    // How a C program is compiled, and what the check says of it.
+fn binary_that_needs_a_newer_libc_is_not_packaged() {
+    let backup = Backup::new();
+    // Each case has a name, a C program, compiler flags, and the expected result of `needed-libc`.
     let cases = [
         ("static", "int main(void) { return 0; }", "-static", Ok("none")),
         (
@@ -166,61 +178,72 @@ fn a_program_that_old_systems_cannot_start_is_not_published() {
     for (name, source, flags, expected) in cases {
         let compile = format!("echo '{source}' | cc -xc - {flags} -o {name}");
         let mut shell = command("sh");
-        finish(shell.args(["-ec", &compile]).current_dir(place.dir()), &[]).ok();
-        let program = place.dir().join(name);
-        let said = needed_libc(&program);
+        finish(shell.args(["-ec", &compile]).current_dir(backup.dir()), &[]).ok();
+        let program = backup.dir().join(name);
+
+        let output = needed_libc(&program);
         match expected {
-            Ok(version) => assert!(said.ok().stdout_text().starts_with(version), "{name}"),
-            Err(reason) => drop(said.ends_with(1).saying(reason)),
+            Ok(version) => assert!(output.ok().stdout_text().starts_with(version), "{name}"),
+            Err(reason) => drop(output.ends_with(1).saying(reason)),
         }
     }
     needed_libc(Path::new("/etc/passwd")).ends_with(1);
-    let [new, out] = ["2.25", "dist"].map(|name| place.path(name));
-    run(&script("dist"), &[&new, &out]).ends_with(1).saying("packages are made for 2.17");
-    assert!(!Path::new(&out).exists(), "something was made");
+
+    let [too_new_binary, dist_dir] = ["2.25", "dist"].map(|name| backup.path(name));
+    run(&script_path("dist"), &[&too_new_binary, &dist_dir])
+        .ends_with(1)
+        .saying("packages are made for 2.17");
+    assert!(!Path::new(&dist_dir).exists(), "something was made");
 }
 
-/// Unpacks a package as its manager would.
-fn check_installed(place: &Backup, package: &str, unpacker: &str) {
-    let root = tempfile::tempdir_in(place.dir()).unwrap();
+/// Extracts a `.deb` or `.rpm` package with `extract_script`, and checks the installed files.
+fn check_installed(backup: &Backup, package: &str, extract_script: &str) {
+    let root = tempfile::tempdir_in(backup.dir()).unwrap();
     let mut shell = command("sh");
-    shell.args(["-ec", unpacker, "sh", package]).current_dir(root.path());
+    shell.args(["-ec", extract_script, "sh", package]).current_dir(root.path());
     finish(&mut shell, &[]).ok();
-    assert_same_program(&root.path().join("usr/bin/etcdr"));
+    assert_same_version(&root.path().join("usr/bin/etcdr"));
+
     let unit = root.path().join("usr/lib/systemd/system/etcdr-agent.service");
     let unit = std::fs::read_to_string(unit).unwrap();
     assert!(unit.contains("\nExecStart=/usr/bin/etcdr agent "), "{unit}");
-    // Without any effect before somebody edits it.
+
+    // The packaged configuration has no effect until the user edits it.
     let config = root.path().join("etc/etcdr/etcdr.yaml").display().to_string();
-    place.run(&["snapshot", "list", "--config", &config]).ok();
+    backup.run(&["snapshot", "list", "--config", &config]).ok();
 }
 
-/// Follows the digests from the index to the files, and runs the programs among nothing but them.
-fn check_image(place: &Backup, name: &str, package: &str, programs: &[&str]) {
-    let image = unpack(place, name, package);
-    let blob = |of: &Value| {
-        let digest = of["digest"].as_str().and_then(|text| text.strip_prefix("sha256:")).unwrap();
+/// Checks the digests of a container image from its index down to its layer, and runs `programs` in
+/// a chroot that contains only that layer.
+fn check_image(backup: &Backup, name: &str, package: &str, programs: &[&str]) {
+    let image = unpack(backup, name, package);
+    let verified_blob = |descriptor: &Value| {
+        let digest =
+            descriptor["digest"].as_str().and_then(|text| text.strip_prefix("sha256:")).unwrap();
         let path = image.join("blobs/sha256").join(digest);
-        let sum = tool("sha256sum", &[&path.display().to_string()]).stdout_text();
+        let sum = run_tool("sha256sum", &[&path.display().to_string()]).stdout_text();
         assert!(sum.starts_with(digest), "{sum}");
-        assert_eq!(of["size"], path.metadata().unwrap().len());
+        assert_eq!(descriptor["size"], path.metadata().unwrap().len());
         path
     };
-    let json =
+    let read_json =
         |path: PathBuf| -> Value { serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap() };
-    let manifest = json(blob(&json(image.join("index.json"))["manifests"][0]));
-    let config = json(blob(&manifest["config"]))["config"].clone();
+
+    let manifest = read_json(verified_blob(&read_json(image.join("index.json"))["manifests"][0]));
+    let config = read_json(verified_blob(&manifest["config"]))["config"].clone();
     assert_eq!(config["User"], "65532:65532");
     assert_eq!(config["Entrypoint"][0], "/usr/local/bin/etcdr");
-    let files = format!("{name}-files");
-    let layer = blob(&manifest["layers"][0]).display().to_string();
-    let root = unpack(place, &files, &layer);
+
+    let root_name = format!("{name}-files");
+    let layer = verified_blob(&manifest["layers"][0]).display().to_string();
+    let root = unpack(backup, &root_name, &layer);
     assert!(root.join("etc/ssl/certs/ca-certificates.crt").is_file());
     assert_eq!(root.join("usr/local/bin/etcd").exists(), programs.contains(&"etcd"));
+
     for program in programs {
-        let ask = if *program == "etcdctl" { "version" } else { "--version" };
-        let start = format!("chroot {files} /usr/local/bin/{program} {ask}");
-        let Some(said) = in_namespace(place, &start) else { return };
-        assert!(said.ok().stdout_text().contains("ersion") || *program == "etcdr", "{program}");
+        let version_arg = if *program == "etcdctl" { "version" } else { "--version" };
+        let chroot_command = format!("chroot {root_name} /usr/local/bin/{program} {version_arg}");
+        let Some(output) = in_namespace(backup, &chroot_command) else { return };
+        assert!(output.ok().stdout_text().contains("ersion") || *program == "etcdr", "{program}");
     }
 }
