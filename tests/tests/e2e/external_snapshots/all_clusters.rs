@@ -1,4 +1,4 @@
-//! Many clusters in one repository: which one is the worst, and shards that share the work.
+//! `--all-clusters`: status ordering, request counts, and work that is divided into shards.
 
 use std::fs;
 use std::sync::Arc;
@@ -11,37 +11,46 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::Method;
 
-use super::{place, put, report, rows, snapshot};
+use super::{external_fixture, format_rows, run_json, snapshot_bytes, write_file};
 
-/// A place with a repository of etcdr's own, and a snapshot of each of these clusters.
-fn place_with(clusters: &[&str]) -> Backup {
-    let (mut place, _) = place();
-    place.set("ETCDR_REPOSITORY", &place.repository.clone());
-    put(place.dir(), "a.db", &snapshot());
+/// Creates a fixture whose regular etcdr repository has one snapshot of each given cluster.
+fn fixture_with_clusters(clusters: &[&str]) -> Backup {
+    let (mut backup, _) = external_fixture();
+    backup.set("ETCDR_REPOSITORY", &backup.repository.clone());
+    write_file(backup.dir(), "a.db", &snapshot_bytes());
     for cluster in clusters {
-        report(&place, &format!("snapshot import a.db --cluster {cluster}"), 0);
+        run_json(&backup, &format!("snapshot import a.db --cluster {cluster}"), 0);
     }
-    place
+    backup
 }
 
 #[test]
-fn all_clusters_are_shown_from_the_store_with_the_worst_first() {
-    let place = place_with(&["lost-image", "unproven", "vanishes"]);
-    report(&place, "snapshot import a.db --cluster good --signing-key keys/signing.key", 0);
-    report(&place, "snapshot import a.db --cluster old --taken-at 2024-04-19T00:00:00Z", 0);
-    let live = ["a", "b"].map(|name| Cluster::new(versions::newest(), 1, &place.dir().join(name)));
-    for cluster in [&live[0], &live[1], &live[0]] {
-        // Ids tell the order by the second.
-        std::thread::sleep(std::time::Duration::from_secs(1));
-        place.json(&["snapshot", "save", "--cluster", "shared", "--endpoints", cluster.endpoint()]);
-    }
-    let drill = report(&place, "drill --cluster good", 0);
-    report(&place, "audit --cluster good", 0);
-    report(&place, "status --all-clusters --only gone", 0);
-    fs::remove_dir_all(place.object("vanishes")).unwrap();
-    fs::remove_dir_all(place.object("lost-image/images")).unwrap();
+fn status_lists_all_clusters_with_the_least_healthy_first() {
+    let backup = fixture_with_clusters(&["lost-image", "unproven", "vanishes"]);
+    run_json(&backup, "snapshot import a.db --cluster good --signing-key keys/signing.key", 0);
+    run_json(&backup, "snapshot import a.db --cluster old --taken-at 2024-04-19T00:00:00Z", 0);
 
-    let all = &report(&place, "status --all-clusters", 3)["clusters"];
+    let live = ["a", "b"].map(|name| Cluster::new(versions::newest(), 1, &backup.dir().join(name)));
+    for cluster in [&live[0], &live[1], &live[0]] {
+        // Snapshot IDs are ordered with a resolution of one second.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        backup.json(&[
+            "snapshot",
+            "save",
+            "--cluster",
+            "shared",
+            "--endpoints",
+            cluster.endpoint(),
+        ]);
+    }
+
+    let drill = run_json(&backup, "drill --cluster good", 0);
+    run_json(&backup, "audit --cluster good", 0);
+    run_json(&backup, "status --all-clusters --only gone", 0);
+    fs::remove_dir_all(backup.object("vanishes")).unwrap();
+    fs::remove_dir_all(backup.object("lost-image/images")).unwrap();
+
+    let clusters = &run_json(&backup, "status --all-clusters", 3)["clusters"];
     let expected = [
         "vanishes false gone stale",
         "lost-image true stale unreadable",
@@ -50,87 +59,106 @@ fn all_clusters_are_shown_from_the_store_with_the_worst_first() {
         "unproven true unproven",
         "good false",
     ];
-    assert_eq!(rows(all, &["cluster", "unsigned", "problems/0/kind", "problems/1/kind"]), expected);
-    assert_eq!((&all[5]["proven_at"], &all[5]["audit"]), (&drill["ended_at"], &"good".into()));
-    let stale = report(&place, "status --all-clusters --only stale", 3);
-    assert_eq!(rows(&stale["clusters"], &["cluster"]), ["vanishes", "lost-image", "old"]);
-    fs::remove_file(place.object("etcdr.json")).unwrap();
-    let shown = place.run(&["status", "--all-clusters"]).ends_with(1).stdout_text();
+    assert_eq!(
+        format_rows(clusters, &["cluster", "unsigned", "problems/0/kind", "problems/1/kind"]),
+        expected
+    );
+    assert_eq!(
+        (&clusters[5]["proven_at"], &clusters[5]["audit"]),
+        (&drill["ended_at"], &"good".into())
+    );
+
+    let stale = run_json(&backup, "status --all-clusters --only stale", 3);
+    assert_eq!(format_rows(&stale["clusters"], &["cluster"]), ["vanishes", "lost-image", "old"]);
+
+    fs::remove_file(backup.object("etcdr.json")).unwrap();
+    let text = backup.run(&["status", "--all-clusters"]).ends_with(1).stdout_text();
     assert!(
-        shown.contains(wording("status.one-repository-unreachable")) && shown.contains("good"),
-        "{shown}"
+        text.contains(wording("status.one-repository-unreachable")) && text.contains("good"),
+        "{text}"
     );
 }
 
 #[test]
-fn a_cluster_costs_one_listing_and_few_reads_and_many_come_from_the_cache() {
+fn status_needs_one_listing_per_cluster_and_caches_the_result() {
     let requests = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&requests);
-    let count = move |_: &Method, _: &str| {
-        counted.fetch_add(1, Ordering::Relaxed);
+    let counter = Arc::clone(&requests);
+    let count_request = move |_: &Method, _: &str| {
+        counter.fetch_add(1, Ordering::Relaxed);
         None
     };
-    let s3 = S3::start_with(Arc::new(count), None);
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    put(place.dir(), "a.db", &snapshot());
-    (0..5).for_each(|_| drop(report(&place, "snapshot import a.db", 0)));
-    (1..50).for_each(|number| drop(put(&s3.bucket(), format!("etcd/c{number}/holds/x"), b"x")));
-    // etcdr.json, the names of the clusters, a listing of each, and three manifests.
+    let s3 = S3::start_with(Arc::new(count_request), None);
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+
+    write_file(backup.dir(), "a.db", &snapshot_bytes());
+    (0..5).for_each(|_| drop(run_json(&backup, "snapshot import a.db", 0)));
+    (1..50)
+        .for_each(|number| drop(write_file(&s3.bucket(), format!("etcd/c{number}/holds/x"), b"x")));
+
+    // The requests are for etcdr.json, the cluster names, one listing per cluster, and three
+    // manifests.
     for (flag, expected) in [("", 2 + 50 + 3), ("", 0), (" --refresh", 55)] {
         requests.store(0, Ordering::Relaxed);
-        let all = report(&place, &format!("status --all-clusters{flag}"), 3);
-        assert_eq!(all["clusters"][49]["snapshots"], 5);
+        let status = run_json(&backup, &format!("status --all-clusters{flag}"), 3);
+        assert_eq!(status["clusters"][49]["snapshots"], 5);
         assert_eq!(requests.load(Ordering::Relaxed), expected);
-        assert_eq!(all["repositories"][0]["notes"].is_array(), expected == 0, "{all}");
+        assert_eq!(status["repositories"][0]["notes"].is_array(), expected == 0, "{status}");
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn shards_share_all_clusters_and_repeat_nothing() {
+fn shards_cover_every_cluster_exactly_once() {
     let clusters = ["a", "b", "d"];
-    let mut place = place_with(&clusters);
-    place.run(&["init", "--repository", "./second", "--recipient", &place.recipient()]).ok();
-    place.run(&["keygen", "--dir", "new"]).ok();
+    let mut backup = fixture_with_clusters(&clusters);
+    backup.run(&["init", "--repository", "./second", "--recipient", &backup.recipient()]).ok();
+    backup.run(&["keygen", "--dir", "new"]).ok();
     let rotate = "key rotate --to new/recipient.txt --untried --warnings-ok";
-    for (command, list) in [
+
+    for (command, list_field) in [
         ("audit", "audits"),
         ("drill", "drills"),
         ("copy --all --to ./second", "copies"),
         (rotate, "snapshots"),
     ] {
-        let mut done = Vec::new();
+        let mut covered = Vec::new();
         for index in ["0", "1"] {
-            let first = report(&place, &format!("{command} --all-clusters --shard {index}/2"), 0);
-            let own = rows(&first[list], &["cluster"]);
-            assert!(!own.is_empty(), "{first}");
-            done.extend(own);
-            let before = place.objects();
-            place.set("JOB_COMPLETION_INDEX", index);
-            let again = report(&place, &format!("{command} --all-clusters --shard 2"), 0);
-            assert_eq!(place.objects(), before, "{command}");
-            match list {
-                "copies" => assert_eq!(again[list][0]["totals"]["copied"], 0),
-                "snapshots" => assert!(again[list][0].is_null(), "{again}"),
-                _ => assert_eq!(again, first),
+            let first =
+                run_json(&backup, &format!("{command} --all-clusters --shard {index}/2"), 0);
+            let shard_clusters = format_rows(&first[list_field], &["cluster"]);
+            assert!(!shard_clusters.is_empty(), "{first}");
+            covered.extend(shard_clusters);
+
+            let before = backup.objects();
+            backup.set("JOB_COMPLETION_INDEX", index);
+            let repeated = run_json(&backup, &format!("{command} --all-clusters --shard 2"), 0);
+            assert_eq!(backup.objects(), before, "{command}");
+            match list_field {
+                "copies" => assert_eq!(repeated[list_field][0]["totals"]["copied"], 0),
+                "snapshots" => assert!(repeated[list_field][0].is_null(), "{repeated}"),
+                _ => assert_eq!(repeated, first),
             }
         }
-        done.sort();
-        assert_eq!(done, clusters, "{command}");
+
+        covered.sort();
+        assert_eq!(covered, clusters, "{command}");
     }
 }
 
 #[test]
-fn a_shard_goes_on_with_its_audit_and_takes_no_other_for_it() {
-    let place = place_with(&["a"]);
-    let audit = |more: &str, code| {
-        let set = report(&place, &format!("audit --all-clusters --shard 0/1 {more}"), code);
-        rows(&set["audits"], &["state", "audit"]).remove(0)
+fn shard_resumes_only_its_own_unfinished_audit() {
+    let backup = fixture_with_clusters(&["a"]);
+    let audit = |extra_args: &str, code| {
+        let report =
+            run_json(&backup, &format!("audit --all-clusters --shard 0/1 {extra_args}"), code);
+        format_rows(&report["audits"], &["state", "audit"]).remove(0)
     };
-    let begun = audit("--max-bytes 1", 3);
-    let ended = audit("--quiet", 0);
-    assert_eq!(ended, begun.replace("out_of_budget", "complete"));
-    assert_ne!(audit("--repeat-after 1ms", 0), ended);
-    let deeper = report(&place, "audit --all-clusters --shard 0/1 --level content", 0);
-    assert_eq!(deeper["audits"][0]["results"][0]["passed"], "content");
+
+    let partial = audit("--max-bytes 1", 3);
+    let completed = audit("--quiet", 0);
+    assert_eq!(completed, partial.replace("out_of_budget", "complete"));
+    assert_ne!(audit("--repeat-after 1ms", 0), completed);
+
+    let content_audit = run_json(&backup, "audit --all-clusters --shard 0/1 --level content", 0);
+    assert_eq!(content_audit["audits"][0]["results"][0]["passed"], "content");
 }

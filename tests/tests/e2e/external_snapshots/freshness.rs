@@ -10,12 +10,12 @@ use etcdr_tests::fleet::{get, until};
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
-use super::{codes, gzip, now, place, put_at, report, rows};
+use super::{external_fixture, format_rows, gzip, notice_codes, run_json, unix_now, write_file_at};
 
-const DAY: u64 = 86_400;
+const DAY_SECONDS: u64 = 86_400;
 
-/// Three snapshots of one cluster, by rising revision. Only the last has a Kubernetes lease.
-fn snapshots() -> &'static [Vec<u8>; 3] {
+/// Returns three snapshots of one cluster, oldest first. Only the last has a Kubernetes lease.
+fn sample_snapshots() -> &'static [Vec<u8>; 3] {
     static SNAPSHOTS: OnceLock<[Vec<u8>; 3]> = OnceLock::new();
     SNAPSHOTS.get_or_init(|| {
         let dir = tempfile::tempdir().unwrap();
@@ -29,28 +29,30 @@ fn snapshots() -> &'static [Vec<u8>; 3] {
     })
 }
 
-/// Writes a file that is so many days and one hour old. `@` in its name is its Unix time.
-fn write(folder: &Path, name: &str, bytes: &[u8], days: u64) {
-    let time = now() - days * DAY - 3600;
-    put_at(folder, &name.replace('@', &time.to_string()), bytes, time);
+/// Writes a file that is `days` days and one hour old. An `@` in `name` becomes its Unix time.
+fn write_aged_file(dir: &Path, name: &str, bytes: &[u8], days: u64) {
+    let time = unix_now() - days * DAY_SECONDS - 3600;
+    write_file_at(dir, &name.replace('@', &time.to_string()), bytes, time);
 }
 
-/// The problems of a cluster other than `unproven`, followed by the codes of its notices.
-fn remarks(status: &Value, cluster: &str) -> Vec<String> {
-    let mut all = status["clusters"].as_array().unwrap().iter();
-    let one = all.find(|one| one["cluster"] == cluster).unwrap();
-    let mut remarks = rows(&one["problems"], &["kind"]);
-    remarks.retain(|kind| kind != "unproven");
-    [remarks, codes(one)].concat()
+/// Returns a cluster's problems other than `unproven`, followed by the codes of its notices.
+fn problems_and_notices(status: &Value, cluster: &str) -> Vec<String> {
+    let mut entries = status["clusters"].as_array().unwrap().iter();
+    let entry = entries.find(|entry| entry["cluster"] == cluster).unwrap();
+    let mut problems = format_rows(&entry["problems"], &["kind"]);
+    problems.retain(|kind| kind != "unproven");
+    [problems, notice_codes(entry)].concat()
 }
 
 #[test]
 fn status_and_audit_report_each_kind_of_stale_backup() {
     type Files<'a> = &'a [(&'a str, &'a [u8], u64)];
-    let (place, folder) = place();
-    let [old, new, leases] = snapshots();
+    let (backup, dir) = external_fixture();
+    let [old, new, leases] = sample_snapshots();
     let xz = [&b"\xfd7zXZ\0"[..], &[7; 300]].concat();
-    // The cluster, its files and their ages, the remarks of `status`, and `audit`'s exit code.
+
+    // Each case has the cluster name, its files with their ages in days, the problems and notices
+    // that `status` reports, and the exit code of `audit`.
     let cases: [(&str, Files<'_>, &[&str], i32); 14] = [
         ("healthy", &[("e-@", new, 1), ("e-@", leases, 0)], &[], 0),
         ("idle", &[("e-@", old, 1), ("e-@", old, 0)], &["external.idle"], 0),
@@ -94,60 +96,71 @@ fn status_and_audit_report_each_kind_of_stale_backup() {
     ];
     for (cluster, files, ..) in cases {
         for (name, bytes, days) in files {
-            write(&folder, &format!("{cluster}/{name}"), bytes, *days);
+            write_aged_file(&dir, &format!("{cluster}/{name}"), bytes, *days);
         }
     }
-    write(&folder, "no-cluster/dump.xz", &xz, 0);
+    write_aged_file(&dir, "no-cluster/dump.xz", &xz, 0);
 
-    let status = report(&place, "status --all-clusters", 3);
-    assert_eq!(codes(&status["repositories"][0]), ["external.unrecognized"]);
+    let status = run_json(&backup, "status --all-clusters", 3);
+    assert_eq!(notice_codes(&status["repositories"][0]), ["external.unrecognized"]);
+
     // The audits must not depend on the revisions that `status` has cached.
-    let (mut fresh, _) = super::place();
-    fresh.set("ETCDR_REPOSITORY", &format!("files+file://{}", folder.display()));
+    let (mut uncached, _) = external_fixture();
+    uncached.set("ETCDR_REPOSITORY", &format!("files+file://{}", dir.display()));
     for (cluster, _, expected, code) in cases {
-        assert_eq!(remarks(&status, cluster), expected, "{cluster}");
-        report(&fresh, &format!("audit --cluster {cluster}"), code);
+        assert_eq!(problems_and_notices(&status, cluster), expected, "{cluster}");
+        run_json(&uncached, &format!("audit --cluster {cluster}"), code);
     }
 }
 
 #[test]
-fn a_file_that_is_overwritten_with_the_same_data_is_stale() {
-    let (place, folder) = place();
-    let [_, _, leases] = snapshots();
+fn file_overwritten_with_the_same_data_is_stale() {
+    let (backup, dir) = external_fixture();
+    let [_, _, leases] = sample_snapshots();
+
     for (days, expected) in [(1, &[][..]), (0, &["stale", "external.unchanged"])] {
-        write(&folder, "snapshot.db", leases, days);
-        assert_eq!(remarks(&report(&place, "status --all-clusters", 3), "default"), expected);
+        write_aged_file(&dir, "snapshot.db", leases, days);
+        assert_eq!(
+            problems_and_notices(&run_json(&backup, "status --all-clusters", 3), "default"),
+            expected
+        );
     }
 }
 
-/// The verdict of a drill, and the outcomes of its freshness checks.
-fn drill(place: &Backup, cluster: &str, code: i32) -> Vec<String> {
-    let drill = report(place, &format!("drill latest --cluster {cluster}"), code);
-    let mut checks = rows(&drill["scenarios"][0]["checks"], &["name", "outcome"]);
+/// Runs a drill, and returns its verdict followed by the outcomes of its freshness checks.
+fn drill_freshness(backup: &Backup, cluster: &str, code: i32) -> Vec<String> {
+    let drill = run_json(backup, &format!("drill latest --cluster {cluster}"), code);
+    let mut checks = format_rows(&drill["scenarios"][0]["checks"], &["name", "outcome"]);
     checks.retain(|check| check.starts_with("snapshot.fresh"));
     [vec![drill["verdict"].as_str().unwrap().to_owned()], checks].concat()
 }
 
 #[test]
 #[ignore = "extended: runs two drills and an agent"]
-fn a_drill_and_the_monitor_only_agent_report_stale_data() {
-    let ((place, folder), port) = (place(), free_port());
-    let [old, _, leases] = snapshots();
+fn drill_and_monitor_only_agent_report_stale_data() {
+    let (backup, dir) = external_fixture();
+    let port = free_port();
+    let [old, _, leases] = sample_snapshots();
     for days in [1, 0] {
-        write(&folder, "idle/e-@", old, days);
-        write(&folder, "same/e-@", leases, days);
+        write_aged_file(&dir, "idle/e-@", old, days);
+        write_aged_file(&dir, "same/e-@", leases, days);
     }
-    assert_eq!(drill(&place, "idle", 0), ["proven", "snapshot.fresh unchecked"]);
-    assert_eq!(drill(&place, "same", 3), ["proven_with_warnings", "snapshot.fresh warning"]);
+
+    assert_eq!(drill_freshness(&backup, "idle", 0), ["proven", "snapshot.fresh unchecked"]);
+    assert_eq!(
+        drill_freshness(&backup, "same", 3),
+        ["proven_with_warnings", "snapshot.fresh warning"]
+    );
 
     let config = json!({
         "etcd": "none",
         "drills": { "cron": "0 0 1 1 *" },
-        "repositories": [{ "name": "cron", "url": folder, "files": true }],
+        "repositories": [{ "name": "cron", "url": dir, "files": true }],
         "agent": { "http": format!("127.0.0.1:{port}") },
     });
-    fs::write(place.path("etcdr.yaml"), config.to_string()).unwrap();
-    let _agent = place.spawn(&["agent"]);
+    fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
+
+    let _agent = backup.spawn(&["agent"]);
     for (cluster, stale) in [("idle", 0), ("same", 1)] {
         let line = format!("etcd_cluster=\"{cluster}\",problem=\"stale\"}} {stale}");
         until(&line, || get(port, "/metrics").1.contains(&line), || get(port, "/metrics").1);

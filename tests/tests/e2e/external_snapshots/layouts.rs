@@ -1,92 +1,112 @@
-//! The archives and buckets that other tools write are read as they are.
+//! Archive formats and bucket layouts of other backup tools are read without conversion.
 
 use std::fs;
 
 use etcdr_tests::source::Source;
 use etcdr_tests::{skip, versions};
 
-use super::{THEN, codes, gzip, now, packed, place, put, put_at, report, rows, snapshot, zip};
+use super::{
+    SNAPSHOT_TIME, external_fixture, format_rows, gzip, notice_codes, pack_with_script, run_json,
+    snapshot_bytes, unix_now, write_file, write_file_at, zip,
+};
 
 #[test]
 #[ignore = "extended: unpacks eight archives twice"]
-fn archives_are_read_from_a_folder_as_a_file_and_by_an_import() {
+fn archives_are_read_from_a_directory_by_path_and_by_import() {
     if !skip::has_tools(&["tar"]) {
         return;
     }
-    let ((place, folder), source) = (place(), Source::of(versions::newest()));
-    let (bytes, mut raw) = (source.bytes(), fs::read(&source.raw).unwrap());
-    // More extents than the four that a GNU header has room for.
+
+    let (backup, dir) = external_fixture();
+    let source = Source::of(versions::newest());
+    let bytes = source.bytes();
+    let mut raw = fs::read(&source.raw).unwrap();
+
+    // Adds more sparse extents than the four that fit in a GNU tar header.
     for _ in 0..30 {
         raw.extend([[0; 8192], [7; 8192]].concat());
     }
-    let sparse = |format: &str| {
+    let sparse_tarball = |format: &str| {
         let script = format!(
             "mkdir -p member/snap member/wal; cp --sparse=always db member/snap/db; \
              truncate -s 1M member/wal/0.wal; tar {format} -Sc member | gzip -1"
         );
-        packed(&script, &raw)
+        pack_with_script(&script, &raw)
     };
-    let (state, snapshot) = ("/etc/kubernetes/x.rkestate", "/backup/x");
+
+    let state_entry = "/etc/kubernetes/x.rkestate";
+    let snapshot_entry = "/backup/x";
     let cases = [
-        ("2024-04-19T03:49:23Z_etcd.zip", zip(&[(snapshot, &bytes), (state, b"{}")])),
-        ("state-first.zip", zip(&[(state, b"{}"), (snapshot, &bytes)])),
-        ("gnu.tgz", sparse("--format=gnu")),
-        ("pax-0.0.tgz", sparse("--format=posix --sparse-version=0.0")),
-        ("pax-0.1.tgz", sparse("--format=posix --sparse-version=0.1")),
-        ("pax-1.0.tgz", sparse("--format=posix --sparse-version=1.0")),
-        ("sum.tar", packed("mv db snapshot.db; : >snapshot.db.sha256; tar -c snapshot.*", &bytes)),
-        ("dot.tgz", packed("mkdir -p d/member/snap; mv db d/member/snap; tar -C d -cz .", &raw)),
+        ("2024-04-19T03:49:23Z_etcd.zip", zip(&[(snapshot_entry, &bytes), (state_entry, b"{}")])),
+        ("state-first.zip", zip(&[(state_entry, b"{}"), (snapshot_entry, &bytes)])),
+        ("gnu.tgz", sparse_tarball("--format=gnu")),
+        ("pax-0.0.tgz", sparse_tarball("--format=posix --sparse-version=0.0")),
+        ("pax-0.1.tgz", sparse_tarball("--format=posix --sparse-version=0.1")),
+        ("pax-1.0.tgz", sparse_tarball("--format=posix --sparse-version=1.0")),
+        (
+            "sum.tar",
+            pack_with_script("mv db snapshot.db; : >snapshot.db.sha256; tar -c snapshot.*", &bytes),
+        ),
+        (
+            "dot.tgz",
+            pack_with_script("mkdir -p d/member/snap; mv db d/member/snap; tar -C d -cz .", &raw),
+        ),
     ];
+
     let revision = source.load.revision;
     for (name, archive) in cases {
-        let path = put(&folder, name, &archive).display().to_string();
-        assert_eq!(report(&place, &format!("verify {name}"), 0)["revision"], revision, "{name}");
-        assert_eq!(report(&place, &format!("verify --file {path}"), 0)["revision"], revision);
+        let path = write_file(&dir, name, &archive).display().to_string();
+        assert_eq!(run_json(&backup, &format!("verify {name}"), 0)["revision"], revision, "{name}");
+        assert_eq!(run_json(&backup, &format!("verify --file {path}"), 0)["revision"], revision);
     }
 
-    // An import unpacks as `--file` does. A raw database has no checksum, which is a warning.
+    // An import extracts archives as `--file` does. A raw database has no checksum, so it causes a
+    // warning.
     for (name, code) in [("state-first.zip", 0), ("gnu.tgz", 3)] {
-        let import = format!("snapshot import theirs/{name} --repository {}", place.repository);
-        assert_eq!(report(&place, &import, code)["manifest"]["revision"], revision, "{name}");
+        let import = format!("snapshot import theirs/{name} --repository {}", backup.repository);
+        assert_eq!(run_json(&backup, &import, code)["manifest"]["revision"], revision, "{name}");
     }
 }
 
 #[test]
 fn deltas_chunks_and_metadata_are_not_snapshots() {
-    let ((place, folder), bytes) = (place(), snapshot());
-    let (full, delta) = (gzip(&bytes), gzip(b"[{\"etcdEvent\":{}}]"));
-    let time = now() - 7200;
+    let (backup, dir) = external_fixture();
+    let bytes = snapshot_bytes();
+    let full = gzip(&bytes);
+    let delta = gzip(b"[{\"etcdEvent\":{}}]");
+    let time = unix_now() - 7200;
     let name = format!("v2/Full-00000000-00000004-{time}.gz");
-    put_at(&folder, &name, &full, time);
-    for (other, content) in [
+    write_file_at(&dir, &name, &full, time);
+    for (other_name, content) in [
         (format!("Incr-00000005-00000005-{}.gz", time + 60), &delta[..]),
         (format!("Incr-00000006-00000009-{}", time + 120), b"[{\"etcdEvent\":{}}]"),
         (format!("Full-00000000-00000009-{}.gz.chunk/0000000001", time + 180), &full[..1000]),
-        (format!(".metadata/etcd-snapshot-a-{THEN}.zip"), b"{\"cluster\": \"a\"}"),
+        (format!(".metadata/etcd-snapshot-a-{SNAPSHOT_TIME}.zip"), b"{\"cluster\": \"a\"}"),
     ] {
-        put_at(&folder, &format!("v2/{other}"), content, time + 600);
+        write_file_at(&dir, &format!("v2/{other_name}"), content, time + 600);
     }
 
-    let list = report(&place, "snapshot list", 0);
-    assert_eq!(rows(&list["files"], &["name"]), [name.as_str()]);
-    assert_eq!(codes(&list), ["external.deltas_ignored"]);
-    assert_eq!(report(&place, "verify latest", 0)["subject"], name);
-    assert_eq!(report(&place, "audit --all-clusters", 0)["audits"][0]["totals"]["good"], 1);
-    let status = report(&place, "status --all-clusters", 3);
-    let problems = rows(&status["clusters"], &["cluster", "problems/0/kind", "problems/1/kind"]);
+    let list = run_json(&backup, "snapshot list", 0);
+    assert_eq!(format_rows(&list["files"], &["name"]), [name.as_str()]);
+    assert_eq!(notice_codes(&list), ["external.deltas_ignored"]);
+    assert_eq!(run_json(&backup, "verify latest", 0)["subject"], name);
+    assert_eq!(run_json(&backup, "audit --all-clusters", 0)["audits"][0]["totals"]["good"], 1);
+    let status = run_json(&backup, "status --all-clusters", 3);
+    let problems =
+        format_rows(&status["clusters"], &["cluster", "problems/0/kind", "problems/1/kind"]);
     assert_eq!(problems, ["v2 unproven"]);
 }
 
 #[test]
-fn links_that_are_not_followed_are_reported() {
-    let (place, folder) = place();
-    put(&folder, "2024-04-19/a.db", &snapshot());
-    std::os::unix::fs::symlink("2024-04-19", folder.join("current")).unwrap();
-    assert_eq!(codes(&report(&place, "snapshot list", 0)), [""; 0]);
+fn symlinks_that_are_not_followed_are_reported() {
+    let (backup, dir) = external_fixture();
+    write_file(&dir, "2024-04-19/a.db", &snapshot_bytes());
+    std::os::unix::fs::symlink("2024-04-19", dir.join("current")).unwrap();
+    assert_eq!(notice_codes(&run_json(&backup, "snapshot list", 0)), [""; 0]);
 
     for target in ["../keys", "unmounted/b.db"] {
-        std::os::unix::fs::symlink(target, folder.join("link")).unwrap();
-        assert_eq!(codes(&report(&place, "snapshot list", 0)), ["external.inaccessible"]);
-        fs::remove_file(folder.join("link")).unwrap();
+        std::os::unix::fs::symlink(target, dir.join("link")).unwrap();
+        assert_eq!(notice_codes(&run_json(&backup, "snapshot list", 0)), ["external.inaccessible"]);
+        fs::remove_file(dir.join("link")).unwrap();
     }
 }
