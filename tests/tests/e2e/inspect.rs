@@ -1,5 +1,5 @@
-//! `etcdr inspect` against what etcd's own tools say, on files, data directories and encrypted
-//! images.
+//! Compares `etcdr inspect` with etcd's own tools, on snapshot files, data directories and
+//! encrypted snapshots.
 
 use std::path::{Path, PathBuf};
 
@@ -15,35 +15,37 @@ use serde_json::Value;
 
 use crate::place_with_snapshot;
 
-/// What `snapshot status` of this version says of a file.
-fn status(version: &EtcdVersion, file: &Path) -> Value {
+/// Returns the JSON output of etcd's own `snapshot status` for a file.
+fn etcd_tool_status(version: &EtcdVersion, file: &Path) -> Value {
     let mut tool = command(version.restorer());
     tool.env("ETCDCTL_API", "3").args(["snapshot", "status", "--write-out", "json"]).arg(file);
     finish(&mut tool, &[]).ok().json()
 }
 
-fn inspect(place: &Backup, args: &[&str]) -> Value {
-    let report = place.json(&[&["inspect"], args].concat());
+/// Runs `etcdr inspect`, and returns its schema-validated JSON report.
+fn inspect(backup: &Backup, args: &[&str]) -> Value {
+    let report = backup.json(&[&["inspect"], args].concat());
     assert_valid(&report);
     report
 }
 
 #[track_caller]
-fn assert_status(report: &Value, said: &Value, version: &EtcdVersion) {
-    let ours = &report["status"];
-    assert_eq!(ours["hash"], said["hash"], "{}", version.text());
-    assert_eq!(ours["revision"], said["revision"]);
-    assert_eq!(ours["total_size"], said["totalSize"]);
-    let keys = if version.number >= (3, 6, 0) { "total_keys" } else { "total_rows" };
-    assert_eq!(ours[keys], said["totalKey"], "{}", version.text());
+fn assert_status_matches(report: &Value, expected: &Value, version: &EtcdVersion) {
+    let actual = &report["status"];
+    assert_eq!(actual["hash"], expected["hash"], "{}", version.text());
+    assert_eq!(actual["revision"], expected["revision"]);
+    assert_eq!(actual["total_size"], expected["totalSize"]);
+    let key_count_field = if version.number >= (3, 6, 0) { "total_keys" } else { "total_rows" };
+    assert_eq!(actual[key_count_field], expected["totalKey"], "{}", version.text());
 }
 
-fn snapshot_files_give_the_numbers_of_the_official_tool(version: &EtcdVersion) {
+fn snapshot_file_statistics_match_etcd_tools(version: &EtcdVersion) {
     let source = Source::of(version);
-    let place = Backup::without_repository();
+    let backup = Backup::without_repository();
     let file = source.file.display().to_string();
-    let report = inspect(&place, &[&file]);
-    assert_status(&report, &status(version, &source.file), version);
+
+    let report = inspect(&backup, &[&file]);
+    assert_status_matches(&report, &etcd_tool_status(version, &source.file), version);
     assert_eq!(report["form"], "snapshot_file");
     assert_eq!(report["digest"], "matches");
     assert_eq!(report["keys"]["revision"], source.load.revision);
@@ -51,23 +53,26 @@ fn snapshot_files_give_the_numbers_of_the_official_tool(version: &EtcdVersion) {
     assert_eq!(report["keys"]["live_keys"], source.state.keys.len());
     assert_eq!(report["leases"]["count"], source.state.leases.len());
     assert_eq!(report["keys"]["estimated"], false);
-    let counted: u64 = prefixes(&report).map(|one| one["live_keys"].as_u64().unwrap()).sum();
-    assert_eq!(counted, source.state.keys.len() as u64);
-    let keys: Vec<_> = source.state.keys.keys().map(|key| plain(key)).collect();
-    for one in prefixes(&report) {
-        let prefix = one["prefix"].as_str().unwrap();
-        // Two segments, or the folder of a key that has one.
-        let within = |key: &&String| {
+
+    let prefix_key_count: u64 =
+        prefix_entries(&report).map(|entry| entry["live_keys"].as_u64().unwrap()).sum();
+    assert_eq!(prefix_key_count, source.state.keys.len() as u64);
+
+    let keys: Vec<_> = source.state.keys.keys().map(|key| decode_base64(key)).collect();
+    for entry in prefix_entries(&report) {
+        let prefix = entry["prefix"].as_str().unwrap();
+        // A prefix is a key's first two path segments, or the parent directory of a shorter key.
+        let is_in_prefix = |key: &&String| {
             let rest = key.strip_prefix(prefix);
             rest.is_some_and(|rest| prefix.matches('/').count() == 3 || !rest.contains('/'))
         };
-        assert_eq!(one["live_keys"], keys.iter().filter(within).count(), "{prefix}");
+        assert_eq!(entry["live_keys"], keys.iter().filter(is_in_prefix).count(), "{prefix}");
     }
 }
-test_each_version!(snapshot_files_give_the_numbers_of_the_official_tool);
+test_each_version!(snapshot_file_statistics_match_etcd_tools);
 
-/// Base64, as etcdctl prints keys in JSON.
-fn plain(text: &str) -> String {
+/// Decodes a key from the Base64 that etcdctl uses in JSON output.
+fn decode_base64(text: &str) -> String {
     const DIGITS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let digits = text.chars().filter_map(|digit| DIGITS.find(digit));
     let bits: Vec<_> =
@@ -76,119 +81,132 @@ fn plain(text: &str) -> String {
     bytes.map(|byte| char::from(u8::try_from(byte).unwrap())).collect()
 }
 
-fn prefixes(report: &Value) -> impl Iterator<Item = &Value> {
+fn prefix_entries(report: &Value) -> impl Iterator<Item = &Value> {
     report["prefixes"]["by_count"].as_array().unwrap().iter()
 }
 
-/// What a live cluster says of itself, what its snapshot says, and what its data directory says
-/// once it is stopped.
-fn a_data_directory_tells_what_the_cluster_told(version: &EtcdVersion) {
-    let mut place = Backup::new();
-    let mut cluster = Cluster::new(version, 3, &PathBuf::from(place.path("live")));
+/// Compares what a live cluster reports with its snapshot and with a stopped member's data
+/// directory.
+fn snapshot_and_data_directory_match_the_live_cluster(version: &EtcdVersion) {
+    let mut backup = Backup::new();
+    let mut cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));
     let load = workload::write(&cluster, 11, 6);
     workload::enable_auth(&mut cluster);
-    place.watch(&cluster);
-    let id = place.save();
+    backup.watch(&cluster);
+    let id = backup.save();
+
     let members = cluster.ask(&["member", "list"]);
     let cluster_id = members["header"]["cluster_id"].as_u64().unwrap();
-    let sealed = inspect(&place, &[&id]);
+    let snapshot_report = inspect(&backup, &[&id]);
     let dir = cluster.members[1].data_dir.clone();
-    let id_of = cluster.ask_at(&cluster.endpoints[1], &["endpoint", "status"]);
-    let member_id = id_of[0]["Status"]["header"]["member_id"].as_u64().unwrap();
+    let endpoint_status = cluster.ask_at(&cluster.endpoints[1], &["endpoint", "status"]);
+    let member_id = endpoint_status[0]["Status"]["header"]["member_id"].as_u64().unwrap();
     cluster.kill();
 
-    let report = inspect(&place, &[&dir.display().to_string()]);
+    let report = inspect(&backup, &[&dir.display().to_string()]);
     assert_eq!(report["form"], "data_directory");
     assert_eq!(report["log"]["member_id"], format!("{member_id:x}"));
     assert_eq!(report["log"]["segments"], 1);
     let commit = report["log"]["commit"].as_u64().unwrap();
     assert!(commit >= report["raft"]["consistent_index"].as_u64().unwrap() || commit > 0);
-    for report in [&sealed, &report] {
+
+    for report in [&snapshot_report, &report] {
         assert_eq!(report["cluster"]["id"], format!("{cluster_id:x}"));
         let reported = report["cluster"]["members"].as_array().unwrap();
         assert_eq!(reported.len(), 3);
         for member in members["members"].as_array().unwrap() {
             let id = format!("{:x}", member["ID"].as_u64().unwrap());
-            let one = reported.iter().find(|one| one["id"] == id.as_str()).expect("the member");
-            assert_eq!(one["name"], member["name"]);
-            assert_eq!(one["peer_urls"], member["peerURLs"]);
+            let entry =
+                reported.iter().find(|entry| entry["id"] == id.as_str()).expect("the member");
+            assert_eq!(entry["name"], member["name"]);
+            assert_eq!(entry["peer_urls"], member["peerURLs"]);
         }
         assert_eq!(report["cluster"]["version"], format!("{}.0", version.minor()));
         assert_eq!(report["keys"]["revision"], load.revision);
         assert_eq!(report["auth"]["enabled"], true);
         assert_eq!((&report["auth"]["users"], &report["auth"]["roles"]), (&2.into(), &2.into()));
     }
-    assert_eq!(sealed["form"], "repository_image");
-    // The snapshot names its cluster in the manifest; the file alone would have had to be
-    // guessed right.
-    assert_eq!(sealed["cluster"]["id_from"], "manifest");
+
+    assert_eq!(snapshot_report["form"], "repository_image");
+    // The snapshot manifest records the cluster ID. For a plain file, the ID has to be inferred.
+    assert_eq!(snapshot_report["cluster"]["id_from"], "manifest");
     assert_eq!(report["cluster"]["id_from"], "log");
-    let file = place.path("exported.db");
-    place.run(&["snapshot", "export", &id, &file]).ok();
-    let exported = inspect(&place, &[&file]);
+
+    let file = backup.path("exported.db");
+    backup.run(&["snapshot", "export", &id, &file]).ok();
+    let exported = inspect(&backup, &[&file]);
     assert_eq!(exported["cluster"]["id"], format!("{cluster_id:x}"));
     assert_eq!(exported["cluster"]["id_from"], "members");
     for part in ["buckets", "space", "keys", "prefixes", "status", "leases", "raft"] {
-        assert_eq!(exported[part], sealed[part], "{part}");
+        assert_eq!(exported[part], snapshot_report[part], "{part}");
     }
 }
-test_each_version!(a_data_directory_tells_what_the_cluster_told);
+test_each_version!(snapshot_and_data_directory_match_the_live_cluster);
 
-/// The free space in the report is what a defragmentation gives back.
-fn the_estimate_of_a_defragmented_copy_is_what_defrag_makes(version: &EtcdVersion) {
-    let place = Backup::without_repository();
-    let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+/// The estimated size after defragmentation is within 25% of the size that etcd achieves.
+fn defragmented_size_estimate_matches_a_real_defragmentation(version: &EtcdVersion) {
+    let backup = Backup::without_repository();
+    let mut cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     let load = workload::write(&cluster, 3, 40);
     cluster.ctl(&["compaction", "--physical", &load.revision.to_string()]);
-    let save = |name: &str| {
-        let file = place.path(name);
+
+    let save_and_inspect = |name: &str| {
+        let file = backup.path(name);
         cluster.ctl(&["snapshot", "save", &file]);
-        inspect(&place, &[&file])
+        inspect(&backup, &[&file])
     };
-    let before = save("before.db");
+    let before = save_and_inspect("before.db");
     cluster.ctl(&["defrag"]);
-    let after = save("after.db");
+    let after = save_and_inspect("after.db");
     cluster.kill();
+
     let space = |report: &Value, name: &str| report["space"][name].as_f64().unwrap();
-    let (reported, made) = (space(&before, "defragmented"), space(&after, "size"));
+    let estimated = space(&before, "defragmented");
+    let actual = space(&after, "size");
     assert!(
-        (reported / made - 1.0).abs() < 0.25,
-        "{}: reported {reported}, is {made}",
+        (estimated / actual - 1.0).abs() < 0.25,
+        "{}: reported {estimated}, is {actual}",
         version.text()
     );
     assert!(space(&before, "fragmentation_percent") > space(&after, "fragmentation_percent"));
     assert_eq!(before["keys"]["live_keys"], after["keys"]["live_keys"]);
 }
-test_each_version!(the_estimate_of_a_defragmented_copy_is_what_defrag_makes);
+test_each_version!(defragmented_size_estimate_matches_a_real_defragmentation);
 
 #[test]
-fn a_damaged_file_is_shown_and_ends_with_20() {
+fn corrupt_file_is_reported_with_exit_code_20() {
     let source = Source::of(newest());
-    let place = Backup::without_repository();
-    let file = place.path("damaged.db");
+    let backup = Backup::without_repository();
+    let file = backup.path("damaged.db");
     let mut bytes = source.bytes();
-    let sound = inspect(&place, &[&source.file.display().to_string()]);
-    // A page in the middle of the tree of keys, without its header.
-    let report =
-        place.run(&["inspect", &source.file.display().to_string(), "--output", "json"]).ok().json();
+    let intact_report = inspect(&backup, &[&source.file.display().to_string()]);
+
+    // Overwrites the header of a leaf page in the bucket `key`.
+    let report = backup
+        .run(&["inspect", &source.file.display().to_string(), "--output", "json"])
+        .ok()
+        .json();
     let pages = report["space"]["size"].as_u64().unwrap() / 4096;
-    let leaf = (2..pages).rev().map(|page| usize::try_from(page * 4096).unwrap()).find(|at| {
-        bytes[at + 8] == 2
-            && bytes[*at..at + 8] == (*at as u64 / 4096).to_le_bytes()
-            && bytes[at + 10] > 3
-            && holds_revisions(&bytes[*at + 16..])
-    });
-    let at = leaf.expect("a leaf");
-    bytes[at..at + 16].fill(0xee);
+    let leaf_offset =
+        (2..pages).rev().map(|page| usize::try_from(page * 4096).unwrap()).find(|offset| {
+            bytes[offset + 8] == 2
+                && bytes[*offset..offset + 8] == (*offset as u64 / 4096).to_le_bytes()
+                && bytes[offset + 10] > 3
+                && starts_with_mvcc_record(&bytes[*offset + 16..])
+        });
+    let offset = leaf_offset.expect("a leaf");
+    bytes[offset..offset + 16].fill(0xee);
     std::fs::write(&file, &bytes).unwrap();
-    let said = place.run(&["inspect", &file]).ends_with(20).saying("next:");
-    let text = said.stdout_text();
+
+    let output = backup.run(&["inspect", &file]).ends_with(20).saying("next:");
+    let text = output.stdout_text();
     assert!(
         text.contains(wording("inspect.damaged-mark"))
             && text.contains(wording("inspect.checksum-mismatch")),
         "{text}"
     );
-    let report = place.run(&["inspect", &file, "--output", "json"]).ends_with(20).json();
+
+    let report = backup.run(&["inspect", &file, "--output", "json"]).ends_with(20).json();
     assert_valid(&report);
     assert_eq!(report["digest"], "differs");
     assert_eq!(report["status"], Value::Null);
@@ -196,46 +214,54 @@ fn a_damaged_file_is_shown_and_ends_with_20() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|f| f["code"].as_str().unwrap())
+        .map(|finding| finding["code"].as_str().unwrap())
         .collect();
     assert!(codes.contains(&"snapshot.digest"), "{codes:?}");
-    // The page may be a free one; the digest shows it nevertheless, and what can be read is read.
-    let rows = |report: &Value| report["keys"]["revisions"].as_u64().unwrap();
-    assert!(rows(&report) > rows(&sound) * 9 / 10);
+
+    // The page may be a free page. The checksum reveals the corruption anyway, and the readable
+    // records are still counted.
+    let record_count = |report: &Value| report["keys"]["revisions"].as_u64().unwrap();
+    assert!(record_count(&report) > record_count(&intact_report) * 9 / 10);
 }
 
-/// Whether the first of a leaf's elements is a row of bucket `key`. Without the root page, or
-/// another bucket's, less could be shown.
-fn holds_revisions(elements: &[u8]) -> bool {
-    let number = |at: usize| u32::from_le_bytes(elements[at..at + 4].try_into().unwrap()) as usize;
-    let (flags, pos, len) = (number(0), number(4), number(8));
+/// Returns `true` if the first element of a leaf page is a record of the bucket `key`. Corrupting
+/// the root page or another bucket's page would hide more of the report.
+fn starts_with_mvcc_record(elements: &[u8]) -> bool {
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes(elements[offset..offset + 4].try_into().unwrap()) as usize
+    };
+    let flags = read_u32(0);
+    let pos = read_u32(4);
+    let len = read_u32(8);
     flags == 0 && matches!(len, 17 | 18) && elements[pos + 8] == b'_'
 }
 
-/// A frame of an encrypted image that does not open: the rest is shown.
+/// If one frame of encrypted snapshot data cannot be decrypted, the rest is still inspected.
 #[test]
 #[ignore = "extended: slow"]
-fn a_damaged_image_is_shown_as_far_as_it_opens() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(newest(), 1, &PathBuf::from(place.path("live")));
-    // Some frames.
+fn corrupt_snapshot_data_is_inspected_as_far_as_possible() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(newest(), 1, &PathBuf::from(backup.path("live")));
+    // Writes enough data for several frames.
     workload::write_bulk(&cluster, 5, 12);
-    place.watch(&cluster);
-    place.save();
+    backup.watch(&cluster);
+    backup.save();
     drop(cluster);
-    let image = place.objects().into_iter().find(|key| key.ends_with(".db.zst.age")).unwrap();
-    let path = place.object(&image);
+
+    let image = backup.objects().into_iter().find(|key| key.ends_with(".db.zst.age")).unwrap();
+    let path = backup.object(&image);
     let mut bytes = std::fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
-    let report = place.run(&["inspect", "latest", "--output", "json"]).ends_with(20).json();
+
+    let report = backup.run(&["inspect", "latest", "--output", "json"]).ends_with(20).json();
     assert_valid(&report);
     let codes: Vec<_> = report["findings"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|f| f["code"].as_str().unwrap())
+        .map(|finding| finding["code"].as_str().unwrap())
         .collect();
     assert!(codes.contains(&"medium.unreadable"), "{codes:?}");
     assert!(
@@ -245,42 +271,50 @@ fn a_damaged_image_is_shown_as_far_as_it_opens() {
 }
 
 #[test]
-fn what_cannot_be_inspected_is_said() {
-    let (place, id) = place_with_snapshot(newest());
+fn unusable_inputs_fail_with_a_specific_error() {
+    let (backup, id) = place_with_snapshot(newest());
     let source = Source::of(newest());
-    place.run(&["inspect", &place.path("no-such-file")]).ends_with(1).saying("no-such-file");
-    let packed = place.path("x.db.gz");
+    backup.run(&["inspect", &backup.path("no-such-file")]).ends_with(1).saying("no-such-file");
+
+    let compressed = backup.path("x.db.gz");
     let mut shell = command("/bin/sh");
-    shell.args(["-c", "gzip -1c \"$1\" > \"$2\"", "sh"]).arg(&source.file).arg(&packed);
+    shell.args(["-c", "gzip -1c \"$1\" > \"$2\"", "sh"]).arg(&source.file).arg(&compressed);
     finish(&mut shell, &[]).ok();
-    place.run(&["inspect", &packed]).ok();
-    std::fs::write(place.path("zeros"), vec![0; 100_000]).unwrap();
-    let said = place.run(&["inspect", &place.path("zeros")]).ends_with(20);
-    assert!(said.stdout_text().contains("bolt.meta.invalid"), "{}", said.stdout_text());
-    std::fs::write(place.path("empty"), b"").unwrap();
-    place.run(&["inspect", &place.path("empty")]).ends_with(20);
-    std::fs::create_dir(place.path("dir")).unwrap();
-    place.run(&["inspect", &place.path("dir")]).ends_with(1).saying("member/snap/db");
-    // Without the identity an image stays shut.
-    let mut place = place;
-    place.unset("ETCDR_IDENTITY");
-    place.run(&["inspect", &id]).ends_with(12);
+    backup.run(&["inspect", &compressed]).ok();
+
+    std::fs::write(backup.path("zeros"), vec![0; 100_000]).unwrap();
+    let output = backup.run(&["inspect", &backup.path("zeros")]).ends_with(20);
+    assert!(output.stdout_text().contains("bolt.meta.invalid"), "{}", output.stdout_text());
+
+    std::fs::write(backup.path("empty"), b"").unwrap();
+    backup.run(&["inspect", &backup.path("empty")]).ends_with(20);
+
+    std::fs::create_dir(backup.path("dir")).unwrap();
+    backup.run(&["inspect", &backup.path("dir")]).ends_with(1).saying("member/snap/db");
+
+    // Encrypted snapshot data cannot be inspected without the decryption key.
+    let mut backup = backup;
+    backup.unset("ETCDR_IDENTITY");
+    backup.run(&["inspect", &id]).ends_with(12);
 }
 
-/// The text for people, for one committed file. `ETCDR_BLESS=1` writes it anew.
+/// Compares the text report for a checked-in snapshot with `inspect.txt`. Set `ETCDR_BLESS=1` to
+/// regenerate that file.
 #[test]
-fn the_text_is_what_it_was() {
+fn text_report_matches_the_golden_file() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let file = "restore-engine/tests/data/busy-3.5.30.db";
     let mut etcdr = command(etcdr_tests::backup::etcdr());
     etcdr.args(["inspect", file, "--top", "5", "--wide"]).current_dir(&root);
     let text = finish(&mut etcdr, &[]).ok().stdout_text();
+
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/inspect.txt");
     if std::env::var_os("ETCDR_BLESS").is_some() {
         std::fs::write(&golden, &text).unwrap();
     }
-    let want = std::fs::read_to_string(&golden).unwrap_or_default();
-    assert_eq!(text, want, "ETCDR_BLESS=1 writes it anew");
-    let wide = text.lines().filter(|line| line.chars().count() > 100);
-    assert_eq!(wide.collect::<Vec<_>>(), Vec::<&str>::new());
+    let expected = std::fs::read_to_string(&golden).unwrap_or_default();
+    assert_eq!(text, expected, "ETCDR_BLESS=1 writes it anew");
+
+    let overlong_lines = text.lines().filter(|line| line.chars().count() > 100);
+    assert_eq!(overlong_lines.collect::<Vec<_>>(), Vec::<&str>::new());
 }

@@ -1,5 +1,5 @@
-//! Recipients change, and everything that is there is encrypted to the new ones: nothing is lost,
-//! and the old key opens nothing any more.
+//! `etcdr key`: changing recipients and re-encrypting existing snapshots. No snapshot is lost, and
+//! the old key can no longer decrypt any of them.
 
 mod mismatches;
 
@@ -17,180 +17,216 @@ use serde_json::Value;
 
 use crate::{boot, one_member, one_member_cluster, restore};
 
-/// A second pair of keys: its identity file and its recipient.
-fn second(place: &Backup, name: &str) -> (String, String) {
-    let dir = place.path(name);
-    place.run(&["keygen", "--dir", &dir]).ok();
+/// Generates a key pair in the directory `name`, and returns its identity file and its recipient.
+fn generate_key_pair(backup: &Backup, name: &str) -> (String, String) {
+    let dir = backup.path(name);
+    backup.run(&["keygen", "--dir", &dir]).ok();
     let recipient = std::fs::read_to_string(format!("{dir}/recipient.txt")).unwrap();
     let recipient = recipient.lines().find(|line| line.starts_with("age1")).unwrap().to_owned();
     (format!("{dir}/identity.txt"), recipient)
 }
 
-fn rotate(old: &str, new: &str) -> Vec<String> {
-    ["key", "rotate", "--identity", old, "--identity", new].map(str::to_owned).to_vec()
+fn rotate_args(old_identity: &str, new_identity: &str) -> Vec<String> {
+    ["key", "rotate", "--identity", old_identity, "--identity", new_identity]
+        .map(str::to_owned)
+        .to_vec()
 }
 
-fn words(all: &[String]) -> Vec<&str> {
-    all.iter().map(String::as_str).collect()
+fn as_strs(args: &[String]) -> Vec<&str> {
+    args.iter().map(String::as_str).collect()
 }
 
-/// Time and revision of each snapshot, which stay when its keys change.
-fn moments(place: &Backup) -> Vec<String> {
-    let mut all: Vec<_> = place.ids().iter().map(|id| id[..id.len() - 9].to_owned()).collect();
-    all.sort();
-    all
+/// Returns the time and revision of each snapshot. Unlike the ID, these survive a key rotation.
+fn recovery_points(backup: &Backup) -> Vec<String> {
+    let mut points: Vec<_> = backup.ids().iter().map(|id| id[..id.len() - 9].to_owned()).collect();
+    points.sort();
+    points
 }
 
-fn audit(place: &Backup) -> Value {
-    place.run(&["audit", "--level", "object", "-o", "json"]).ok().json()
+fn audit_objects(backup: &Backup) -> Value {
+    backup.run(&["audit", "--level", "object", "-o", "json"]).ok().json()
 }
 
 #[test]
-fn after_a_rotation_the_new_key_restores_and_the_old_one_opens_nothing() {
-    let mut place = Backup::new();
-    place.set("ETCDR_SIGNING_KEY", &place.path("keys/signing.key"));
-    place.set("ETCDR_PUBLIC_KEY", &place.path("keys/signing.pub"));
-    let cluster = one_member_cluster(&mut place);
-    let (old, (new, recipient)) = (place.path("keys/identity.txt"), second(&place, "new"));
+fn after_rotation_the_new_key_restores_and_the_old_key_decrypts_nothing() {
+    let mut backup = Backup::new();
+    backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+    let cluster = one_member_cluster(&mut backup);
+    let old_identity = backup.path("keys/identity.txt");
+    let (new_identity, recipient) = generate_key_pair(&backup, "new");
+
     for n in 0..3 {
         cluster.ctl(&["put", "/n", &n.to_string()]);
-        place.save();
+        backup.save();
         next_second();
     }
-    let live = cluster.hash_kv(cluster.revision())[0];
-    let (before, held) = (moments(&place), place.ids()[1].clone());
-    place.run(&["snapshot", "hold", &held, "--reason", "the last good one"]).ok();
 
-    // Encrypted never falls to plain, and a list is changed by name.
-    let own = place.recipient();
-    place.run(&["key", "remove", &own]).ends_with(2).saying(wording("key.last-recipient"));
-    let planned = place.json(&["key", "add", &recipient, "--dry-run"]);
+    let live_hash = cluster.hash_kv(cluster.revision())[0];
+    let before = recovery_points(&backup);
+    let held_id = backup.ids()[1].clone();
+    backup.run(&["snapshot", "hold", &held_id, "--reason", "the last good one"]).ok();
+
+    // Recipients are added and removed individually. Removing the last one is rejected, because
+    // that would disable encryption.
+    let old_recipient = backup.recipient();
+    backup
+        .run(&["key", "remove", &old_recipient])
+        .ends_with(2)
+        .saying(wording("key.last-recipient"));
+    let planned = backup.json(&["key", "add", &recipient, "--dry-run"]);
     assert_eq!(planned["added"][0], recipient.as_str());
-    place.run(&["key", "add", &recipient]).ok();
-    place.run(&["key", "remove", &own]).ok();
-    let fourth = place.save();
-    let listed = place.json(&["key", "list"]);
-    let uses = listed["recipients"].as_array().unwrap();
-    let of = |who: &str| uses.iter().find(|one| one["recipient"] == who).unwrap();
-    assert_eq!(of(&own)["snapshots"], 3);
-    assert_eq!(of(&own)["current"], false);
-    assert_eq!(of(&recipient)["snapshots"], 1);
+    backup.run(&["key", "add", &recipient]).ok();
+    backup.run(&["key", "remove", &old_recipient]).ok();
+    let fourth_id = backup.save();
 
-    let args = rotate(&old, &new);
-    let dry = place.json(&[&words(&args)[..], &["--dry-run"]].concat());
-    assert_eq!(dry["snapshots"].as_array().unwrap().len(), 3);
-    assert_eq!(dry["current"], 1);
-    assert_eq!(place.json(&["key", "list"]), listed, "nothing was written");
-    place.run(&["key", "rotate"]).ends_with(12).saying(wording("key.no-matching-identity"));
-    let report = place.run(&[&words(&args)[..], &["-o", "json"]].concat()).ok().json();
+    let listed = backup.json(&["key", "list"]);
+    let recipients = listed["recipients"].as_array().unwrap();
+    let entry_for = |key: &str| recipients.iter().find(|entry| entry["recipient"] == key).unwrap();
+    assert_eq!(entry_for(&old_recipient)["snapshots"], 3);
+    assert_eq!(entry_for(&old_recipient)["current"], false);
+    assert_eq!(entry_for(&recipient)["snapshots"], 1);
+
+    let args = rotate_args(&old_identity, &new_identity);
+    let dry_run = backup.json(&[&as_strs(&args)[..], &["--dry-run"]].concat());
+    assert_eq!(dry_run["snapshots"].as_array().unwrap().len(), 3);
+    assert_eq!(dry_run["current"], 1);
+    assert_eq!(backup.json(&["key", "list"]), listed, "nothing was written");
+
+    backup.run(&["key", "rotate"]).ends_with(12).saying(wording("key.no-matching-identity"));
+    let report = backup.run(&[&as_strs(&args)[..], &["-o", "json"]].concat()).ok().json();
     etcdr_tests::backup::assert_valid(&report);
     for row in report["snapshots"].as_array().unwrap() {
         assert_eq!(row["outcome"], "rotated", "{report}");
     }
-    let mut all = before.clone();
-    all.push(fourth[..fourth.len() - 9].to_owned());
-    assert_eq!(moments(&place), all, "the same snapshots");
 
-    // The held one is held, under its new name.
-    let list = place.json(&["snapshot", "list"]);
-    let of_held = |row: &&Value| row["id"].as_str().unwrap().starts_with(&held[..held.len() - 9]);
-    let row = list["snapshots"].as_array().unwrap().iter().find(of_held).unwrap();
+    let mut expected = before.clone();
+    expected.push(fourth_id[..fourth_id.len() - 9].to_owned());
+    assert_eq!(recovery_points(&backup), expected, "the same snapshots");
+
+    // The held snapshot is still held under its new ID.
+    let list = backup.json(&["snapshot", "list"]);
+    let is_held_snapshot =
+        |row: &&Value| row["id"].as_str().unwrap().starts_with(&held_id[..held_id.len() - 9]);
+    let row = list["snapshots"].as_array().unwrap().iter().find(is_held_snapshot).unwrap();
     assert!(row.to_string().contains("the last good one"), "{row}");
-    place.run(&["snapshot", "delete", row["id"].as_str().unwrap(), "--yes"]).ends_with(1);
+    backup.run(&["snapshot", "delete", row["id"].as_str().unwrap(), "--yes"]).ends_with(1);
 
-    let findings = audit(&place);
-    assert_eq!(findings["verdict"], "good", "{findings}");
-    for id in place.ids() {
-        place.run(&["verify", &id, "--level", "object"]).ok();
-        place.run(&["snapshot", "export", &id, "old.db"]).ends_with(12);
+    let audit = audit_objects(&backup);
+    assert_eq!(audit["verdict"], "good", "{audit}");
+    for id in backup.ids() {
+        backup.run(&["verify", &id, "--level", "object"]).ok();
+        backup.run(&["snapshot", "export", &id, "old.db"]).ends_with(12);
     }
-    // Images of the old ones go, too.
-    place.run(&["prune", "--keep-last", "9", "--grace", "0s"]).ok();
-    assert_eq!(place.objects().iter().filter(|key| key.contains("/images/")).count(), 4);
-    assert_eq!(audit(&place)["verdict"], "good");
-    place.set("ETCDR_IDENTITY", &new);
-    place.run(&["key", "test"]).ok();
+
+    // Pruning removes the snapshot data that was encrypted to the old key.
+    backup.run(&["prune", "--keep-last", "9", "--grace", "0s"]).ok();
+    assert_eq!(backup.objects().iter().filter(|key| key.contains("/images/")).count(), 4);
+    assert_eq!(audit_objects(&backup)["verdict"], "good");
+
+    backup.set("ETCDR_IDENTITY", &new_identity);
+    backup.run(&["key", "test"]).ok();
+
     drop(cluster);
-    let members = one_member(&place);
-    restore(&place, &["latest"], &members, &["--bump-revision", "0"]);
+    let members = one_member(&backup);
+    restore(&backup, &["latest"], &members, &["--bump-revision", "0"]);
     let restored = boot(versions::newest(), members);
-    assert_eq!(restored.hash_kv(restored.revision()), [live]);
+    assert_eq!(restored.hash_kv(restored.revision()), [live_hash]);
 }
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn a_rotation_that_is_killed_loses_nothing_and_goes_on() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn killed_rotation_loses_nothing_and_can_be_resumed() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 51, 12);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     for _ in 0..3 {
-        place.save();
+        backup.save();
         next_second();
     }
     drop(cluster);
-    let before = moments(&place);
-    let mut now = (place.path("keys/identity.txt"), place.recipient());
-    let next = second(&place, "first");
-    let args = [rotate(&now.0, &next.0), vec!["--to".to_owned(), next.1.clone()]].concat();
-    let began = Instant::now();
-    place.run(&words(&args)).ok();
-    let whole = began.elapsed();
-    now = next;
-    let (mut rng, mut killed) = (Rng(52), 0);
+    let before = recovery_points(&backup);
+
+    let mut current_key = (backup.path("keys/identity.txt"), backup.recipient());
+    let next_key = generate_key_pair(&backup, "first");
+    let args =
+        [rotate_args(&current_key.0, &next_key.0), vec!["--to".to_owned(), next_key.1.clone()]]
+            .concat();
+    let started = Instant::now();
+    backup.run(&as_strs(&args)).ok();
+    let full_duration = started.elapsed();
+    current_key = next_key;
+
+    let mut rng = Rng(52);
+    let mut kill_count = 0;
     for round in 0..rounds(6) {
-        let next = second(&place, &format!("keys-{round}"));
-        let args = [rotate(&now.0, &next.0), vec!["--to".to_owned(), next.1.clone()]].concat();
-        let mut running = place.spawn(&words(&args));
-        let micros = u64::try_from(whole.as_micros()).unwrap();
+        let next_key = generate_key_pair(&backup, &format!("keys-{round}"));
+        let args =
+            [rotate_args(&current_key.0, &next_key.0), vec!["--to".to_owned(), next_key.1.clone()]]
+                .concat();
+        let mut running = backup.spawn(&as_strs(&args));
+
+        let micros = u64::try_from(full_duration.as_micros()).unwrap();
         std::thread::sleep(Duration::from_micros(rng.next_u64() % micros));
-        killed += usize::from(running.alive());
+        kill_count += usize::from(running.alive());
         running.kill();
-        let mut there = moments(&place);
-        there.dedup();
-        assert_eq!(there, before, "{}", running.log());
-        for id in place.ids() {
-            place.run(&["verify", &id, "--level", "object"]).ok();
-            let both = ["--identity", &now.0, "--identity", &next.0];
-            place.run(&[&["verify", &id, "--level", "content"][..], &both].concat()).ok();
+
+        let mut after_kill = recovery_points(&backup);
+        after_kill.dedup();
+        assert_eq!(after_kill, before, "{}", running.log());
+        for id in backup.ids() {
+            backup.run(&["verify", &id, "--level", "object"]).ok();
+            let both_identities = ["--identity", &current_key.0, "--identity", &next_key.0];
+            backup
+                .run(&[&["verify", &id, "--level", "content"][..], &both_identities].concat())
+                .ok();
         }
-        place.run(&words(&args)).ok();
-        assert_eq!(moments(&place), before, "each once");
-        now = next;
+
+        backup.run(&as_strs(&args)).ok();
+        assert_eq!(recovery_points(&backup), before, "each once");
+        current_key = next_key;
     }
-    assert!(killed > 0, "every rotation was over before it could be killed");
-    // Nobody but the last key opens anything.
-    place.set("ETCDR_IDENTITY", &now.0);
-    for id in place.ids() {
-        place.run(&["verify", &id, "--level", "content"]).ok();
-        place.set("ETCDR_IDENTITY", &place.path("keys/identity.txt"));
-        place.run(&["verify", &id, "--level", "content"]).ends_with(12);
-        place.set("ETCDR_IDENTITY", &now.0);
+    assert!(kill_count > 0, "every rotation was over before it could be killed");
+
+    // Only the last key can decrypt the snapshots.
+    backup.set("ETCDR_IDENTITY", &current_key.0);
+    for id in backup.ids() {
+        backup.run(&["verify", &id, "--level", "content"]).ok();
+        backup.set("ETCDR_IDENTITY", &backup.path("keys/identity.txt"));
+        backup.run(&["verify", &id, "--level", "content"]).ends_with(12);
+        backup.set("ETCDR_IDENTITY", &current_key.0);
     }
 }
 
-/// A second repository has a list of its own, which nobody has changed with that of the first one.
+/// A secondary repository has its own recipient list, which does not change with the primary's.
+/// Rotating there must not re-encrypt copies to the old key.
 #[test]
-fn copies_do_not_go_back_to_the_old_key() {
-    let mut place = Backup::new();
-    let _cluster = one_member_cluster(&mut place);
-    let (old, (new, recipient)) = (place.path("keys/identity.txt"), second(&place, "new"));
-    let copies = format!("file://{}", place.path("copies"));
-    place.run(&["--repository", &copies, "init", "--recipient", &place.recipient()]).ok();
-    place.save();
-    place.run(&["key", "add", &recipient]).ok();
-    place.run(&["key", "remove", &place.recipient()]).ok();
-    place.run(&words(&rotate(&old, &new))).ok();
-    place.run(&["copy", "--all", "--to", &copies]).ok();
-    let there = |more: &[&str]| {
-        let args = rotate(&old, &new);
-        place.run(&[&["--repository", &copies], &words(&args)[..], more].concat())
+fn rotation_does_not_revert_copies_to_the_old_key() {
+    let mut backup = Backup::new();
+    let _cluster = one_member_cluster(&mut backup);
+    let old_identity = backup.path("keys/identity.txt");
+    let (new_identity, recipient) = generate_key_pair(&backup, "new");
+    let replica_url = format!("file://{}", backup.path("copies"));
+    backup.run(&["--repository", &replica_url, "init", "--recipient", &backup.recipient()]).ok();
+    backup.save();
+
+    backup.run(&["key", "add", &recipient]).ok();
+    backup.run(&["key", "remove", &backup.recipient()]).ok();
+    backup.run(&as_strs(&rotate_args(&old_identity, &new_identity))).ok();
+    backup.run(&["copy", "--all", "--to", &replica_url]).ok();
+
+    let rotate_replica = |extra_args: &[&str]| {
+        let args = rotate_args(&old_identity, &new_identity);
+        backup.run(&[&["--repository", &replica_url], &as_strs(&args)[..], extra_args].concat())
     };
-    there(&[]).ends_with(12).saying(wording("key.copied-snapshot")).saying("--to");
-    there(&["--to", &recipient]).ok();
-    let listed = place.json(&["--repository", &copies, "key", "list"]);
-    let uses = listed["recipients"].as_array().unwrap();
-    let of =
-        |who: &str| uses.iter().find(|one| one["recipient"] == who).map(|one| &one["snapshots"]);
-    assert_eq!(of(&recipient), Some(&1.into()), "{listed:#}");
+    rotate_replica(&[]).ends_with(12).saying(wording("key.copied-snapshot")).saying("--to");
+    rotate_replica(&["--to", &recipient]).ok();
+
+    let listed = backup.json(&["--repository", &replica_url, "key", "list"]);
+    let recipients = listed["recipients"].as_array().unwrap();
+    let snapshot_count = |key: &str| {
+        recipients.iter().find(|entry| entry["recipient"] == key).map(|entry| &entry["snapshots"])
+    };
+    assert_eq!(snapshot_count(&recipient), Some(&1.into()), "{listed:#}");
 }

@@ -14,10 +14,10 @@ use etcdr_tests::wording::wording_with;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-const QUOTA: u64 = 4 << 20;
+const QUOTA_BYTES: u64 = 4 << 20;
 const VALUE_BYTES: usize = 32 << 10;
 
-/// A cluster with a small quota.
+/// An etcd cluster with a backend quota that is small enough to fill quickly.
 pub(crate) struct SmallCluster {
     pub(crate) cluster: Cluster,
     runtime: Runtime,
@@ -27,10 +27,11 @@ pub(crate) struct SmallCluster {
 impl SmallCluster {
     pub(crate) fn new(version: &EtcdVersion, members: usize, flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut server_args = vec![format!("--quota-backend-bytes={QUOTA}")];
+        let mut server_args = vec![format!("--quota-backend-bytes={QUOTA_BYTES}")];
         // etcd checks the quota against the size at the last commit.
         server_args.push("--backend-batch-limit=1".to_owned());
         server_args.extend(flags.iter().map(|flag| (*flag).to_owned()));
+
         let extra = Extra { server_args, ..Extra::default() };
         let cluster = Cluster::new_with(version, members, dir.path(), extra);
         Self { cluster, runtime: Runtime::new().unwrap(), _dir: dir }
@@ -41,13 +42,14 @@ impl SmallCluster {
         self.runtime.block_on(Client::connect(&options)).unwrap()
     }
 
-    /// Writes until etcd has raised the alarm. `key` receives the current revision.
-    pub(crate) fn fill(&self, key: impl Fn(i64) -> String) {
+    /// Writes until etcd raises the NOSPACE alarm. `key_for` maps the current revision to the next
+    /// key.
+    pub(crate) fn fill(&self, key_for: impl Fn(i64) -> String) {
         let client = self.client(0);
         let mut revision = self.cluster.revision();
         for _ in 0..1000 {
             let writer = client.writer();
-            match self.runtime.block_on(writer.put(key(revision), vec![7; VALUE_BYTES], 0)) {
+            match self.runtime.block_on(writer.put(key_for(revision), vec![7; VALUE_BYTES], 0)) {
                 Ok(written) => revision = written.0,
                 Err(_) if self.has_alarm("NOSPACE") => return,
                 Err(_) => {}
@@ -60,15 +62,18 @@ impl SmallCluster {
         self.cluster.ctl(&["alarm", "list"]).contains(kind)
     }
 
+    /// Runs the `reclaim` operation, and returns its outcome and the steps that it reported.
+    /// `archived` is the last revision in the change archive, if there is one.
     fn reclaim(&self, archived: Option<i64>) -> (Result<Outcome, Error>, Vec<String>) {
         let request = Request {
             connect: ConnectOptions::new(self.cluster.endpoint()),
             archived: archived.map(Revision),
             quota: None,
         };
+
         let steps = Mutex::new(Vec::new());
-        let record = |step| steps.lock().unwrap().push(step);
-        let outcome = self.runtime.block_on(reclaim(&request, &StopFlag::default(), &record));
+        let record_step = |step| steps.lock().unwrap().push(step);
+        let outcome = self.runtime.block_on(reclaim(&request, &StopFlag::default(), &record_step));
         (outcome, steps.into_inner().unwrap())
     }
 
@@ -101,7 +106,7 @@ fn every_member_shrinks_and_writes_are_accepted_again(version: &EtcdVersion) {
     assert_eq!(small.cluster.revision(), archived + 3, "no key is written");
     for member in 0..3 {
         let size = small.status(member).unwrap().db_size;
-        assert!(size < QUOTA / 8, "m{member} has {size} bytes");
+        assert!(size < QUOTA_BYTES / 8, "m{member} has {size} bytes");
     }
     assert!(!small.has_alarm("NOSPACE"));
     small.cluster.ctl(&["put", "/after", "1"]);
@@ -124,12 +129,12 @@ fn defragmentation_waits_for_a_compaction_that_is_still_running() {
 
     assert_eq!(outcome.unwrap(), Outcome::Reclaimed);
     for member in 0..3 {
-        assert!(small.status(member).unwrap().db_size < QUOTA / 8, "{steps:?}");
+        assert!(small.status(member).unwrap().db_size < QUOTA_BYTES / 8, "{steps:?}");
     }
 }
 
 #[test]
-fn the_alarm_stays_while_the_archive_or_live_data_needs_the_space() {
+fn alarm_stays_while_the_change_archive_or_live_data_needs_the_space() {
     let small = SmallCluster::new(newest(), 1, &[]);
     // Defragmentation alone frees some pages, so the quota is refilled until none are left.
     let fill_completely = |key: &dyn Fn(i64) -> String, archived| {
@@ -149,10 +154,10 @@ fn the_alarm_stays_while_the_archive_or_live_data_needs_the_space() {
     let Ok(Outcome::LiveDataFillsQuota { quota, size, largest_prefixes }) = full else {
         panic!("{full:?}");
     };
-    assert_eq!(quota, QUOTA);
+    assert_eq!(quota, QUOTA_BYTES);
     assert_eq!(size, small.status(0).unwrap().db_size);
     assert_eq!(largest_prefixes[0].0, "/registry/secrets/");
-    assert!((QUOTA / 2..size).contains(&largest_prefixes[0].1), "{largest_prefixes:?}");
+    assert!((QUOTA_BYTES / 2..size).contains(&largest_prefixes[0].1), "{largest_prefixes:?}");
     assert!(small.has_alarm("NOSPACE"));
 }
 
@@ -176,7 +181,7 @@ fn nothing_is_changed_while_a_member_is_unreachable() {
 }
 
 #[test]
-fn a_corrupt_alarm_is_never_disarmed() {
+fn corrupt_alarm_is_never_disarmed() {
     let small = SmallCluster::new(newest(), 1, &[]);
     small.fill(|_| "/hot".to_owned());
     raise_corrupt_alarm(small.cluster.endpoint(), small.status(0).unwrap().member_id.0);
@@ -188,7 +193,7 @@ fn a_corrupt_alarm_is_never_disarmed() {
     assert!(small.has_alarm("CORRUPT") && small.has_alarm("NOSPACE"));
 }
 
-/// Uses etcd's JSON gateway, because etcdctl cannot raise an alarm.
+/// Raises a CORRUPT alarm through etcd's JSON gateway, because etcdctl cannot raise alarms.
 fn raise_corrupt_alarm(endpoint: &str, member: u64) {
     use std::io::{Read as _, Write as _};
 
@@ -203,7 +208,7 @@ fn raise_corrupt_alarm(endpoint: &str, member: u64) {
 }
 
 #[test]
-fn a_failed_call_does_not_claim_that_etcd_is_unmodified() {
+fn failed_request_does_not_report_etcd_as_unmodified() {
     let mut small = SmallCluster::new(newest(), 1, &[]);
     small.cluster.kill();
 

@@ -1,5 +1,5 @@
-//! Keys that do not belong together are named before a restore needs them, and everybody sees whom
-//! snapshots are encrypted to.
+//! Mismatched keys are reported before a restore needs them, and every agent shows the recipients
+//! that it encrypts to.
 
 use etcdr_tests::backup::Backup;
 use etcdr_tests::clock::next_second;
@@ -8,173 +8,219 @@ use etcdr_tests::process::finish;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use super::second;
+use super::generate_key_pair;
 use crate::one_member_cluster;
 
-fn warned(agent: &Agent, code: &str) -> bool {
-    let seen = agent.status();
-    seen["warnings"].as_array().unwrap().iter().any(|one| one["code"] == code)
+fn has_warning(agent: &Agent, code: &str) -> bool {
+    let status = agent.status();
+    status["warnings"].as_array().unwrap().iter().any(|warning| warning["code"] == code)
 }
 
-/// `config check` of a file: the result of one row.
-fn checked(place: &Backup, config: &Value, name: &str) -> String {
-    let file = place.path("checked.yaml");
+/// Runs `config check` on a configuration, and returns the result of the check called `name`.
+fn config_check_result(backup: &Backup, config: &Value, name: &str) -> String {
+    let file = backup.path("checked.yaml");
     std::fs::write(&file, config.to_string()).unwrap();
-    let report = place.run(&["config", "check", "--config", &file, "-o", "json"]).json();
-    let mut rows = report["checks"].as_array().unwrap().iter();
-    let row = rows.find(|row| row["name"] == name).unwrap_or_else(|| panic!("{report}"));
-    row["result"].as_str().unwrap().to_owned()
+    let report = backup.run(&["config", "check", "--config", &file, "-o", "json"]).json();
+
+    let mut checks = report["checks"].as_array().unwrap().iter();
+    let check = checks.find(|check| check["name"] == name).unwrap_or_else(|| panic!("{report}"));
+    check["result"].as_str().unwrap().to_owned()
 }
 
 #[test]
-fn what_its_own_configuration_would_refuse_to_restore_is_said_in_time() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
-    let (other, _) = second(&place, "other");
-    place.unset("ETCDR_REPOSITORY");
-    place.unset("ETCDR_IDENTITY");
-    let keys = |name: &str| place.path(&format!("keys/{name}"));
-    let (own, public) = (keys("identity.txt"), keys("signing.pub"));
-    let signed_by = |key: &str| json!({"public_key": public, "signing_key": key});
-    const SIGNING: &str = "keys.signing";
-    const IDENTITY: &str = "restore.identity";
-    // Keys, what `config check` says of them, how a save ends, and what it says.
-    let rows = [
+fn keys_that_would_prevent_a_restore_are_reported_when_saving() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
+    let (other_identity, _) = generate_key_pair(&backup, "other");
+    backup.unset("ETCDR_REPOSITORY");
+    backup.unset("ETCDR_IDENTITY");
+
+    let key_path = |name: &str| backup.path(&format!("keys/{name}"));
+    let own_identity = key_path("identity.txt");
+    let public_key = key_path("signing.pub");
+    let signed_by = |key: &str| json!({"public_key": public_key, "signing_key": key});
+    const SIGNING_CHECK: &str = "keys.signing";
+    const IDENTITY_CHECK: &str = "restore.identity";
+
+    // Each case has the repository's keys, the decryption key, the expected check result, and the
+    // exit code and message of a save.
+    let cases = [
         (
-            json!({"public_key": public}),
-            &own,
-            (SIGNING, "warning"),
+            json!({"public_key": public_key}),
+            &own_identity,
+            (SIGNING_CHECK, "warning"),
             3,
             wording("key.signing-key-unset"),
         ),
         (
-            signed_by(&place.path("other/signing.key")),
-            &own,
-            (SIGNING, "failed"),
+            signed_by(&backup.path("other/signing.key")),
+            &own_identity,
+            (SIGNING_CHECK, "failed"),
             3,
             wording("key.signing-key-mismatch"),
         ),
-        (signed_by(&keys("signing.key")), &own, (SIGNING, "passed"), 0, ""),
-        (json!({}), &other, (IDENTITY, "failed"), 0, wording("key.identity-mismatch")),
-        (json!({}), &keys("gone.txt"), (IDENTITY, "failed"), 0, "gone.txt"),
-        (json!({}), &own, (IDENTITY, "passed"), 0, ""),
+        (signed_by(&key_path("signing.key")), &own_identity, (SIGNING_CHECK, "passed"), 0, ""),
+        (
+            json!({}),
+            &other_identity,
+            (IDENTITY_CHECK, "failed"),
+            0,
+            wording("key.identity-mismatch"),
+        ),
+        (json!({}), &key_path("gone.txt"), (IDENTITY_CHECK, "failed"), 0, "gone.txt"),
+        (json!({}), &own_identity, (IDENTITY_CHECK, "passed"), 0, ""),
     ];
-    for (mut repository, identity, (name, result), code, text) in rows {
-        repository["url"] = json!(place.repository);
+    for (mut repository, identity, (name, result), code, text) in cases {
+        repository["url"] = json!(backup.repository);
         let restore = json!({"identities": [identity]});
         let agent = json!({"name": "a"});
         let config = json!({"repository": repository, "restore": restore, "agent": agent});
-        assert_eq!(checked(&place, &config, name), result, "{config}");
-        let save = ["snapshot", "save", "--config", &place.path("checked.yaml")];
-        let said = place.run(&save).ends_with(code).saying(text);
-        let words = ["identities", "_key"].iter().any(|word| said.stderr.contains(word));
-        assert_eq!(words, !text.is_empty(), "{said:?}");
-    }
-    // A machine that only restores needs the public key alone.
-    let repository = json!({"url": place.repository, "public_key": public});
-    assert_eq!(checked(&place, &json!({"repository": repository}), SIGNING), "skipped");
+        assert_eq!(config_check_result(&backup, &config, name), result, "{config}");
 
-    let mut agent = Agent::new(&place, "one", cluster.endpoint(), "@every 2s");
-    agent.config["repository"]["public_key"] = json!(public);
+        let save = ["snapshot", "save", "--config", &backup.path("checked.yaml")];
+        let output = backup.run(&save).ends_with(code).saying(text);
+        let mentions_keys = ["identities", "_key"].iter().any(|word| output.stderr.contains(word));
+        assert_eq!(mentions_keys, !text.is_empty(), "{output:?}");
+    }
+
+    // A host that only restores needs no signing key, just the public key.
+    let repository = json!({"url": backup.repository, "public_key": public_key});
+    assert_eq!(
+        config_check_result(&backup, &json!({"repository": repository}), SIGNING_CHECK),
+        "skipped"
+    );
+
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+    agent.config["repository"]["public_key"] = json!(public_key);
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     agent.says(wording("log.key-mismatch"));
-    until("it is shown", || warned(&agent, "keys.apart"), || agent.said());
+    until("it is shown", || has_warning(&agent, "keys.apart"), || agent.said());
     assert!(agent.get("/").1.contains(wording("key.signing-key-unset")), "{}", agent.get("/").1);
     agent.kill();
 }
 
 #[test]
-fn every_agent_shows_whom_it_encrypts_to_and_which_others_differ() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
-    let (own, (_, new)) = (place.recipient(), second(&place, "new"));
+fn agents_show_their_recipients_and_which_other_agents_differ() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
+    let own_recipient = backup.recipient();
+    let (_, new_recipient) = generate_key_pair(&backup, "new");
     let mut agents = ["a", "b"].map(|name| {
-        let mut agent = Agent::new(&place, name, cluster.endpoint(), "@every 2s");
-        agent.config["agent"]["state_dir"] = json!(place.path(&format!("state-{name}")));
+        let mut agent = Agent::new(&backup, name, cluster.endpoint(), "@every 2s");
+        agent.config["agent"]["state_dir"] = json!(backup.path(&format!("state-{name}")));
         agent.write();
         agent
     });
-    agents.iter_mut().for_each(|agent| agent.start(&place));
+    agents.iter_mut().for_each(|agent| agent.start(&backup));
     agents.iter().for_each(|agent| agent.says(wording("log.recipients")));
-    let shows = |agent: &Agent, list: &[&String]| agent.status()["recipients"] == json!(list);
-    let said = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
-    let both = |agents: &[Agent], list: &[&String]| agents.iter().all(|one| shows(one, list));
-    until("both show it", || both(&agents, &[&own]), || said(&agents));
-    assert!(agents[0].get("/").1.contains(&own));
+
+    let shows_recipients =
+        |agent: &Agent, recipients: &[&String]| agent.status()["recipients"] == json!(recipients);
+    let logs = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
+    let all_show = |agents: &[Agent], recipients: &[&String]| {
+        agents.iter().all(|agent| shows_recipients(agent, recipients))
+    };
+    until("both show it", || all_show(&agents, &[&own_recipient]), || logs(&agents));
+    assert!(agents[0].get("/").1.contains(&own_recipient));
     assert_eq!(agents[0].status()["other_recipients"], Value::Null);
 
-    // The new list is accepted on the machine of the first agent only.
-    place.run(&["key", "add", &new]).ok();
-    place.run(&["key", "remove", &own]).ok();
+    // Only the first agent's host accepts the new recipient list.
+    backup.run(&["key", "add", &new_recipient]).ok();
+    backup.run(&["key", "remove", &own_recipient]).ok();
     let accept = |agent: &Agent| {
         let file = agent.file().display().to_string();
-        place.run(&["--config", &file, "repository", "accept", "--recipient", &new]).ok();
+        backup
+            .run(&["--config", &file, "repository", "accept", "--recipient", &new_recipient])
+            .ok();
     };
     accept(&agents[0]);
-    let differs = || shows(&agents[0], &[&new]) && warned(&agents[0], "recipients.differ");
-    until("the first one says who differs", differs, || agents[0].status().to_string());
-    let seen = agents[0].status();
-    assert_eq!(seen["other_recipients"][0]["agent"], "b", "{seen}");
-    assert_eq!(seen["other_recipients"][0]["recipients"], json!([own]), "{seen}");
+
+    let reports_difference = || {
+        shows_recipients(&agents[0], &[&new_recipient])
+            && has_warning(&agents[0], "recipients.differ")
+    };
+    until("the first one says who differs", reports_difference, || agents[0].status().to_string());
+    let status = agents[0].status();
+    assert_eq!(status["other_recipients"][0]["agent"], "b", "{status}");
+    assert_eq!(status["other_recipients"][0]["recipients"], json!([own_recipient]), "{status}");
+
     let socket = agents[0].config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let text = place.run(&["status", "--agent", &socket]).ends_with(3).stdout_text();
+    let text = backup.run(&["status", "--agent", &socket]).ends_with(3).stdout_text();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
-        text.contains(&new) && text.contains(&wording_with("status.recipients-differ", &[&"b"])),
+        text.contains(&new_recipient)
+            && text.contains(&wording_with("status.recipients-differ", &[&"b"])),
         "{text}"
     );
+
     accept(&agents[1]);
-    let over = || both(&agents, &[&new]) && !warned(&agents[0], "recipients.differ");
-    until("both are one again", over, || agents[0].status().to_string());
+    let agents_agree =
+        || all_show(&agents, &[&new_recipient]) && !has_warning(&agents[0], "recipients.differ");
+    until("both are one again", agents_agree, || agents[0].status().to_string());
 }
 
-/// Each machine that saves can sign, and could add a recipient for all of them.
+/// Every host that saves has the signing key, so without an operator key any of them could add a
+/// recipient for all hosts.
 #[test]
-fn only_the_operator_says_for_all_machines_whom_snapshots_are_encrypted_to() {
-    let mut place = Backup::new();
-    let (own, (_, new)) = (place.recipient(), second(&place, "operator"));
-    let operator = place.path("operator/signing.key");
-    place.unset("ETCDR_REPOSITORY");
+fn only_the_operator_key_changes_the_recipients_for_all_hosts() {
+    let mut backup = Backup::new();
+    let own_recipient = backup.recipient();
+    let (_, new_recipient) = generate_key_pair(&backup, "operator");
+    let operator_key = backup.path("operator/signing.key");
+    backup.unset("ETCDR_REPOSITORY");
     let mut repository = json!({
-        "url": place.repository,
-        "public_key": place.path("keys/signing.pub"),
-        "signing_key": place.path("keys/signing.key"),
-        "operator_key": place.path("operator/signing.pub"),
+        "url": backup.repository,
+        "public_key": backup.path("keys/signing.pub"),
+        "signing_key": backup.path("keys/signing.key"),
+        "operator_key": backup.path("operator/signing.pub"),
     });
-    let write = |name: &str, repository: &Value| {
-        std::fs::write(place.path(name), json!({"repository": repository}).to_string()).unwrap();
+    let write_config = |name: &str, repository: &Value| {
+        std::fs::write(backup.path(name), json!({"repository": repository}).to_string()).unwrap();
     };
-    write("etcdr.yaml", &repository);
-    let machine = |home: &str, args: &[&str]| {
-        let mut command = place.command(args);
-        command.env("HOME", place.path(home));
+    write_config("etcdr.yaml", &repository);
+
+    let run_on_host = |home: &str, args: &[&str]| {
+        let mut command = backup.command(args);
+        command.env("HOME", backup.path(home));
         finish(&mut command, &[])
     };
-    let show = |home: &str| machine(home, &["repository", "show", "-o", "json"]);
-    // Signatures count by the second.
-    let later = |change: &[&str]| {
+    let show = |home: &str| run_on_host(home, &["repository", "show", "-o", "json"]);
+    // Signature timestamps have a resolution of one second.
+    let run_next_second = |change: &[&str]| {
         next_second();
-        place.run(change)
+        backup.run(change)
     };
-    // Nobody has signed the list yet: a new machine does not guess.
-    show("new").ends_with(12).saying("operator_key");
-    for change in [&["key", "add", &new][..], &["repository", "sign"]] {
-        place.run(change).ends_with(12).saying(wording("key.operator-key-required"));
-    }
-    later(&["repository", "sign", "--signing-key", &operator]).ok();
-    assert_eq!(show("new").ok().json()["used"], json!([own]));
-    // It remembers the list that it used last.
-    machine("new", &["key", "list"]).ok();
-    later(&["key", "add", &new, "--signing-key", &operator]).ok();
-    assert_eq!(show("new").ok().json()["used"], json!([own, new]), "it follows by itself");
-    machine("new", &["key", "list"]).ok();
 
-    // Whoever has a machine that saves signs a list of his own, as if there were no such key.
+    // The recipient list has no operator signature yet, so a new host does not trust it.
+    show("new").ends_with(12).saying("operator_key");
+    for change in [&["key", "add", &new_recipient][..], &["repository", "sign"]] {
+        backup.run(change).ends_with(12).saying(wording("key.operator-key-required"));
+    }
+
+    run_next_second(&["repository", "sign", "--signing-key", &operator_key]).ok();
+    assert_eq!(show("new").ok().json()["used"], json!([own_recipient]));
+
+    // The host records the list that it used last in its local state.
+    run_on_host("new", &["key", "list"]).ok();
+    run_next_second(&["key", "add", &new_recipient, "--signing-key", &operator_key]).ok();
+    assert_eq!(
+        show("new").ok().json()["used"],
+        json!([own_recipient, new_recipient]),
+        "it follows by itself"
+    );
+    run_on_host("new", &["key", "list"]).ok();
+
+    // An attacker on a host that saves signs their own list, with the operator key removed from the
+    // configuration.
     repository.as_object_mut().unwrap().remove("operator_key");
-    write("thief.yaml", &repository);
-    later(&["key", "remove", &own, "--config", &place.path("thief.yaml")]).ok();
-    let shown = show("new").ends_with(3).json();
-    assert_eq!((&shown["used"], &shown["signature"]), (&json!([own, new]), &json!("bad")));
+    write_config("thief.yaml", &repository);
+    run_next_second(&["key", "remove", &own_recipient, "--config", &backup.path("thief.yaml")])
+        .ok();
+    let report = show("new").ends_with(3).json();
+    assert_eq!(
+        (&report["used"], &report["signature"]),
+        (&json!([own_recipient, new_recipient]), &json!("bad"))
+    );
     show("newer").ends_with(12);
 }
