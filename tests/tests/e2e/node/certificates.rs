@@ -1,4 +1,4 @@
-//! A certificate that has expired keeps clients away, and touches nothing else.
+//! An expired server certificate locks clients out, but does not affect etcd or its data.
 
 use std::fs;
 
@@ -11,60 +11,73 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
 
-use super::remembered;
+use super::wait_for_member_id;
 
 #[test]
-fn an_expired_certificate_of_etcds_own_file_is_said_and_a_new_one_is_enough() {
-    let (place, version, certs) = (Backup::new(), versions::newest(), Certs::new());
-    let file = |end: &str| place.path(&format!("server{end}"));
+fn expired_certificate_is_reported_and_renewal_needs_no_restart() {
+    let backup = Backup::new();
+    let version = versions::newest();
+    let certs = Certs::new();
+    let server_file = |extension: &str| backup.path(&format!("server{extension}"));
     let install = |pair: &Pair| {
-        fs::copy(&pair.cert, file(".pem")).unwrap();
-        fs::copy(&pair.key, file(".key")).unwrap();
+        fs::copy(&pair.cert, server_file(".pem")).unwrap();
+        fs::copy(&pair.key, server_file(".key")).unwrap();
     };
-    let mut node = Node::fleet(&place, version, &["a"]).remove(0);
+
+    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
     let url = node.client.replace("http:", "https:");
     let mut settings = node.config["node"]["flags"].take();
     settings["listen-client-urls"] = json!(url);
     settings["advertise-client-urls"] = json!(url);
     settings["client-transport-security"] = json!({
-        "cert-file": file(".pem"),
-        "key-file": file(".key"),
+        "cert-file": server_file(".pem"),
+        "key-file": server_file(".key"),
         "trusted-ca-file": certs.ca,
         "client-cert-auth": true,
     });
-    fs::write(place.path("etcd.yaml"), settings.to_string()).unwrap();
+    fs::write(backup.path("etcd.yaml"), settings.to_string()).unwrap();
     node.config["node"]["flags"] = json!({});
-    node.config["node"]["config_file"] = json!(place.path("etcd.yaml"));
-    let (cert, key) = (&certs.client.cert, &certs.client.key);
+    node.config["node"]["config_file"] = json!(backup.path("etcd.yaml"));
+    let cert = &certs.client.cert;
+    let key = &certs.client.key;
     node.config["etcd"] = json!({"endpoint": url, "cacert": certs.ca, "cert": cert, "key": key});
     node.write();
     install(&certs.server);
-    node.start(&place);
-    let ctl = |words: &[&str]| -> Said {
+    node.start(&backup);
+
+    let etcdctl = |args: &[&str]| -> Said {
         let flags = [("endpoints", url.clone()), ("cacert", certs.ca.display().to_string())];
-        let own = [("cert", cert.display().to_string()), ("key", key.display().to_string())];
-        let flags = flags.into_iter().chain(own).map(|(flag, value)| format!("--{flag}={value}"));
-        let words = words.iter().map(|word| (*word).to_owned());
-        let all: Vec<_> = flags.chain(["--command-timeout=3s".to_owned()]).chain(words).collect();
-        run(&version.tool("etcdctl"), &all)
+        let client_flags =
+            [("cert", cert.display().to_string()), ("key", key.display().to_string())];
+        let flags =
+            flags.into_iter().chain(client_flags).map(|(flag, value)| format!("--{flag}={value}"));
+        let args = args.iter().map(|word| (*word).to_owned());
+        let all_args: Vec<_> =
+            flags.chain(["--command-timeout=3s".to_owned()]).chain(args).collect();
+        run(&version.tool("etcdctl"), &all_args)
     };
-    until("it serves", || ctl(&["put", "k", "v"]).code == 0, || node.said());
-    let member = remembered(&node);
+
+    until("it serves", || etcdctl(&["put", "k", "v"]).code == 0, || node.said());
+    let member_id = wait_for_member_id(&node);
     node.stop();
 
     install(&certs.expired);
-    node.start(&place);
-    let said = || node.said().contains(wording("node.certificate-expired"));
-    until("it is said", said, || node.said());
+    node.start(&backup);
+    let is_reported = || node.said().contains(wording("node.certificate-expired"));
+    until("it is said", is_reported, || node.said());
     node.is("running", wording("node.healthy"));
-    assert_ne!(ctl(&["get", "k"]).code, 0, "clients refuse it");
+    assert_ne!(etcdctl(&["get", "k"]).code, 0, "clients refuse it");
     let pid = node.etcd_pid();
 
     install(&certs.server);
-    until("it serves again", || ctl(&["get", "k"]).code == 0, || node.said());
-    assert_eq!(ctl(&["get", "k"]).ok().stdout_text(), "k\nv\n");
-    assert_eq!((node.etcd_pid(), remembered(&node)), (pid, member), "etcd and its data stay");
-    let mut kept = fs::read_dir(place.path("a.etcd")).unwrap().flatten();
-    assert!(!kept.any(|one| one.file_name().to_string_lossy().starts_with("member.")));
+    until("it serves again", || etcdctl(&["get", "k"]).code == 0, || node.said());
+    assert_eq!(etcdctl(&["get", "k"]).ok().stdout_text(), "k\nv\n");
+    assert_eq!(
+        (node.etcd_pid(), wait_for_member_id(&node)),
+        (pid, member_id),
+        "etcd and its data stay"
+    );
+    let mut entries = fs::read_dir(backup.path("a.etcd")).unwrap().flatten();
+    assert!(!entries.any(|entry| entry.file_name().to_string_lossy().starts_with("member.")));
     node.stop();
 }

@@ -1,7 +1,7 @@
-//! The disk of the data fills up: etcd ends, and nothing that it acknowledged is given up.
+//! When the data disk fills up, etcd exits, and no acknowledged write is lost.
 //!
-//! The disk is mounted in a user and mount namespace of the node; the test reaches it through
-//! `/proc`.
+//! The disk is mounted in the supervisor's own user and mount namespace. The test accesses it
+//! through `/proc`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -14,37 +14,44 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording_with;
 use serde_json::json;
 
-use super::{ctl, remembered, serves};
+use super::{etcdctl, wait_for_member_id, wait_until_serving};
 
-/// Room for two segments of the log, which etcd allocates at once, and a small database.
-const SCRIPT: &str = "mount -t tmpfs -o size=160m none small || exit 99
+/// A script that mounts a disk just large enough for a small database and the two WAL segments that
+/// etcd preallocates.
+const MOUNT_SMALL_DISK_SCRIPT: &str = "mount -t tmpfs -o size=160m none small || exit 99
     exec \"$@\"";
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_full_disk_is_no_reason_to_give_data_up() {
+fn full_disk_does_not_cause_data_to_be_discarded() {
     if !etcdr_tests::namespaces::available() {
         return;
     }
-    let (place, version) = (Backup::new(), versions::newest());
-    fs::create_dir(place.path("small")).unwrap();
-    let mut node = Node::fleet(&place, version, &["a"]).remove(0);
-    node.config["node"]["flags"]["data-dir"] = json!(place.path("small/etcd"));
+
+    let backup = Backup::new();
+    let version = versions::newest();
+    fs::create_dir(backup.path("small")).unwrap();
+    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    node.config["node"]["flags"]["data-dir"] = json!(backup.path("small/etcd"));
     node.config["node"]["on_data_loss"] = json!("join");
     node.config["node"]["restarts"] = json!(1);
     node.write();
-    node.start_by(&place, &["unshare", "-Urm", "/bin/sh", "-uc", SCRIPT, "sh"]);
-    let refused = || node.said().contains("unshare") || node.said().contains("mount:");
-    until("it starts", || refused() || node.status()["phase"] == "running", || node.said());
-    assert!(!refused(), "cannot mount a small file system: {}", node.said());
-    serves(version, &node);
-    let member = remembered(&node);
-    let root = PathBuf::from(format!("/proc/{}/root{}", node.process().id(), place.path("small")));
-    let mut filler = File::create(root.join("filler")).unwrap();
+
+    node.start_by(&backup, &["unshare", "-Urm", "/bin/sh", "-uc", MOUNT_SMALL_DISK_SCRIPT, "sh"]);
+    let mount_failed = || node.said().contains("unshare") || node.said().contains("mount:");
+    until("it starts", || mount_failed() || node.status()["phase"] == "running", || node.said());
+    assert!(!mount_failed(), "cannot mount a small file system: {}", node.said());
+    wait_until_serving(version, &node);
+    let member_id = wait_for_member_id(&node);
+
+    let disk_root =
+        PathBuf::from(format!("/proc/{}/root{}", node.process().id(), backup.path("small")));
+    let mut filler = File::create(disk_root.join("filler")).unwrap();
     while filler.write_all(&[0; 4096]).is_ok() {}
 
-    let (value, mut acknowledged) = ("v".repeat(100_000), 0);
-    while ctl(version, &node, &["put", &format!("k{acknowledged:03}"), &value]).code == 0 {
+    let value = "v".repeat(100_000);
+    let mut acknowledged = 0;
+    while etcdctl(version, &node, &["put", &format!("k{acknowledged:03}"), &value]).code == 0 {
         acknowledged += 1;
         assert!(acknowledged < 900, "the disk has room: {}", node.said());
     }
@@ -52,11 +59,11 @@ fn a_full_disk_is_no_reason_to_give_data_up() {
     assert!(node.said().contains("no space left on device"), "{}", node.said());
 
     drop(filler);
-    fs::remove_file(root.join("filler")).unwrap();
-    serves(version, &node);
-    let keys = ctl(version, &node, &["get", "k", "--prefix", "--keys-only"]).ok().stdout_text();
+    fs::remove_file(disk_root.join("filler")).unwrap();
+    wait_until_serving(version, &node);
+    let keys = etcdctl(version, &node, &["get", "k", "--prefix", "--keys-only"]).ok().stdout_text();
     let count = keys.lines().filter(|line| line.starts_with('k')).count();
     assert!(count >= acknowledged, "{count} of {acknowledged}");
-    assert_eq!(remembered(&node), member);
+    assert_eq!(wait_for_member_id(&node), member_id);
     node.stop();
 }

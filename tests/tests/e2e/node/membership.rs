@@ -1,4 +1,5 @@
-//! etcd writes its members down twice, and some versions forgot one of the two.
+//! Membership changes. etcd records its members in both the Raft log and the database, and some
+//! versions fail to update the database.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,114 +14,129 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::json;
 
-use super::{ctl, one, remembered, serves, three, voters};
+use super::{
+    etcdctl, start_single_node, start_three_nodes, voter_ids, wait_for_member_id,
+    wait_until_serving,
+};
 
-/// Up to 3.5.19, etcd did not write into its database that a learner votes now. 3.6 reads only
-/// that.
+/// Up to 3.5.19, etcd does not record the promotion of a learner in its database. etcd 3.6 reads
+/// the membership only from the database.
 #[test]
 #[ignore = "extended: needs several etcd versions"]
-fn a_lost_promotion_is_said_and_keeps_the_node_from_going_on_to_3_6() {
-    let forgets = |number| ((3, 5, 1)..=(3, 5, 19)).contains(&number);
-    let Some(old) = versions::versions().iter().find(|one| forgets(one.number)) else {
-        // restore-engine/src/check/members.rs and restore.rs have the same without etcd.
+fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
+    let has_promotion_bug = |number| ((3, 5, 1)..=(3, 5, 19)).contains(&number);
+    let Some(affected_version) =
+        versions::versions().iter().find(|version| has_promotion_bug(version.number))
+    else {
+        // The tests in restore-engine/src/check/data_dir.rs and
+        // restore-engine/tests/engine/restore.rs cover this case without etcd.
         return skip::record("needs an etcd from 3.5.1 to 3.5.19");
     };
-    let place = Backup::new();
-    let mut nodes = three(&place, old, "join");
-    let before = remembered(&nodes[2]);
+
+    let backup = Backup::new();
+    let mut nodes = start_three_nodes(&backup, affected_version, "join");
+    let old_id = wait_for_member_id(&nodes[2]);
     nodes[2].kill_etcd();
     fs::remove_dir_all(nodes[2].data_dir()).unwrap();
-    let healed = || {
-        let voters = voters(old, &nodes[0]);
-        voters.len() == 3 && !voters.contains(&before)
+    let is_replaced = || {
+        let ids = voter_ids(affected_version, &nodes[0]);
+        ids.len() == 3 && !ids.contains(&old_id)
     };
-    until("there are three voters again", healed, || nodes[2].said());
-    serves(old, &nodes[2]);
+    until("there are three voters again", is_replaced, || nodes[2].said());
+    wait_until_serving(affected_version, &nodes[2]);
+
     nodes[0].stop();
     let dir = nodes[0].data_dir().display().to_string();
-    let inspected = place.run(&["inspect", &dir]);
+    let inspected = backup.run(&["inspect", &dir]);
     assert!(inspected.stdout_text().contains(wording("inspect.stale-learner")), "{inspected:?}");
-    // The same etcd goes on, and it is said.
-    nodes[0].start(&place);
+
+    // The same etcd version starts again, and the supervisor reports the stale learner.
+    nodes[0].start(&backup);
     nodes[0].is("running", wording("node.stale-learner"));
     assert!(nodes[0].status()["next"].as_str().unwrap().contains("3.5.26"));
     nodes[0].stop();
-    // One that says that it is 3.6 is not started.
-    let bin = place.path("new");
-    fs::create_dir(&bin).unwrap();
-    let program = "#!/bin/sh\ntest \"$1\" = --version || touch \"$0.started\"\n\
+
+    // A binary that reports version 3.6 is not started.
+    let bin_dir = backup.path("new");
+    fs::create_dir(&bin_dir).unwrap();
+    let fake_etcd = "#!/bin/sh\ntest \"$1\" = --version || touch \"$0.started\"\n\
                    echo 'etcd Version: 3.6.14'\n";
-    fs::write(format!("{bin}/etcd"), program).unwrap();
-    fs::set_permissions(format!("{bin}/etcd"), fs::Permissions::from_mode(0o755)).unwrap();
-    nodes[0].config["node"]["etcd_bin_dir"] = json!(bin);
+    fs::write(format!("{bin_dir}/etcd"), fake_etcd).unwrap();
+    fs::set_permissions(format!("{bin_dir}/etcd"), fs::Permissions::from_mode(0o755)).unwrap();
+    nodes[0].config["node"]["etcd_bin_dir"] = json!(bin_dir);
     nodes[0].write();
-    nodes[0].start(&place);
+    nodes[0].start(&backup);
     nodes[0].is("waiting", &wording_with("node.unsafe-upgrade", &[&"3.6.14"]));
-    assert!(!fs::exists(format!("{bin}/etcd.started")).unwrap(), "it was started");
+    assert!(!fs::exists(format!("{bin_dir}/etcd.started")).unwrap(), "it was started");
     nodes[0].stop();
-    // A later 3.5 corrects it, when all members run it and the one that is named starts.
-    let corrects = |number| ((3, 5, 26)..(3, 6, 0)).contains(&number);
-    let Some(new) = versions::versions().iter().find(|one| corrects(one.number)) else {
+
+    // A later 3.5 release repairs the database, once all members run it and the affected member
+    // starts.
+    let repairs_membership = |number| ((3, 5, 26)..(3, 6, 0)).contains(&number);
+    let Some(fixed_version) =
+        versions::versions().iter().find(|version| repairs_membership(version.number))
+    else {
         return skip::record("the upgrade needs an etcd that repairs the membership");
     };
-    for (n, node) in nodes.iter_mut().enumerate() {
-        if n > 0 {
+    for (index, node) in nodes.iter_mut().enumerate() {
+        if index > 0 {
             node.stop();
         }
-        node.config["node"]["etcd_bin_dir"] = json!(new.dir);
+        node.config["node"]["etcd_bin_dir"] = json!(fixed_version.dir);
         node.write();
-        node.start(&place);
-        serves(new, node);
+        node.start(&backup);
+        wait_until_serving(fixed_version, node);
     }
+
     nodes[0].stop();
-    let inspected = place.run(&["inspect", &dir]);
+    let inspected = backup.run(&["inspect", &dir]);
     assert!(!inspected.stdout_text().contains(wording("inspect.stale-learner")), "{inspected:?}");
     nodes[1..].iter_mut().for_each(Node::stop);
 }
 
 #[test]
 fn adopt_accepts_the_data_of_another_member() {
-    let place = Backup::new();
-    let mut node = one(&place, versions::newest());
-    let member = remembered(&node);
+    let backup = Backup::new();
+    let mut node = start_single_node(&backup, versions::newest());
+    let member_id = wait_for_member_id(&node);
     node.stop();
 
     let file = node.state("member.json");
     let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     record["member_id"] = json!("1");
     fs::write(file, record.to_string()).unwrap();
-    node.start(&place);
+    node.start(&backup);
     node.is("waiting", wording("node.other-member"));
 
-    node.ask(&place, &["adopt"]).ok();
-    serves(versions::newest(), &node);
-    assert_eq!(remembered(&node), member);
+    node.ask(&backup, &["adopt"]).ok();
+    wait_until_serving(versions::newest(), &node);
+    assert_eq!(wait_for_member_id(&node), member_id);
 }
 
 #[test]
 fn promote_makes_a_learner_a_voting_member() {
-    let place = Backup::new();
+    let backup = Backup::new();
     let version = versions::newest();
-    let node = one(&place, version);
+    let node = start_single_node(&backup, version);
 
     let peer = format!("http://127.0.0.1:{}", free_port());
     let client = format!("http://127.0.0.1:{}", free_port());
-    ctl(version, &node, &["member", "add", "b", "--learner", "--peer-urls", &peer]).ok();
+    etcdctl(version, &node, &["member", "add", "b", "--learner", "--peer-urls", &peer]).ok();
     let existing = node.config["node"]["flags"]["initial-cluster"].as_str().unwrap();
     let mut etcd = command(version.tool("etcd"));
     etcd.args([
         "--name=b",
         "--data-dir",
-        &place.path("b.etcd"),
+        &backup.path("b.etcd"),
         "--initial-cluster-state=existing",
     ]);
     etcd.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     etcd.args(["--initial-cluster", &format!("{existing},b={peer}")]);
-    let learner = Running::start(&mut etcd, &place.dir().join("b.log"));
-    assert_eq!(voters(version, &node).len(), 1);
+    let learner = Running::start(&mut etcd, &backup.dir().join("b.log"));
+    assert_eq!(voter_ids(version, &node).len(), 1);
 
     // etcd rejects the promotion until the learner has caught up.
-    until("it is promoted", || node.ask(&place, &["promote"]).code == 0, || learner.log());
-    until("it votes", || voters(version, &node).len() == 2, || learner.log());
+    until("it is promoted", || node.ask(&backup, &["promote"]).code == 0, || learner.log());
+    until("it votes", || voter_ids(version, &node).len() == 2, || learner.log());
 }

@@ -1,4 +1,4 @@
-//! A cluster that has lost its quorum for good comes back as one cluster, whoever returns when.
+//! After a permanent loss of quorum, members recover as one cluster, whichever starts first.
 
 use std::fs;
 
@@ -9,206 +9,248 @@ use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use super::{ctl, remembered, serves, voters};
+use super::{etcdctl, voter_ids, wait_for_member_id, wait_until_serving};
 
-/// Three nodes that recover, and a snapshot in which `k` is `saved`; the live cluster is further.
-fn three(place: &mut Backup, version: &EtcdVersion) -> Vec<Node> {
-    three_with(place, version, &json!({}))
+/// Starts three nodes without a change archive. See [`start_recoverable_cluster`].
+fn start_three_nodes(backup: &mut Backup, version: &EtcdVersion) -> Vec<Node> {
+    start_three_nodes_with_stream(backup, version, &json!({}))
 }
 
-fn three_with(place: &mut Backup, version: &EtcdVersion, stream: &Value) -> Vec<Node> {
-    recovering(place, version, &["a", "b", "c"], stream)
+fn start_three_nodes_with_stream(
+    backup: &mut Backup,
+    version: &EtcdVersion,
+    stream: &Value,
+) -> Vec<Node> {
+    start_recoverable_cluster(backup, version, &["a", "b", "c"], stream)
 }
 
-fn recovering(
-    place: &mut Backup,
+/// Starts nodes with `on_data_loss: recover`, and saves a snapshot in which the key `k` is `saved`.
+/// The live cluster then moves on to the value `after`.
+fn start_recoverable_cluster(
+    backup: &mut Backup,
     version: &EtcdVersion,
     names: &[&str],
     stream: &Value,
 ) -> Vec<Node> {
-    let mut nodes = Node::fleet(place, version, names);
+    let mut nodes = Node::fleet(backup, version, names);
     for node in &mut nodes {
         node.config["stream"] = stream.clone();
         node.config["node"]["on_data_loss"] = json!("recover");
-        node.config["repository"]["signing_key"] = json!(place.path("keys/signing.key"));
-        node.config["repository"]["public_key"] = json!(place.path("keys/signing.pub"));
-        node.config["restore"] = json!({"identities": [place.path("keys/identity.txt")]});
+        node.config["repository"]["signing_key"] = json!(backup.path("keys/signing.key"));
+        node.config["repository"]["public_key"] = json!(backup.path("keys/signing.pub"));
+        node.config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});
         node.write();
-        node.start(place);
+        node.start(backup);
     }
-    nodes.iter().for_each(|node| serves(version, node));
-    ctl(version, &nodes[0], &["put", "k", "saved"]).ok();
-    let key = place.path("keys/signing.key");
-    place.set("ETCDCTL_ENDPOINTS", &nodes[0].client);
-    let _ = place.run(&["snapshot", "save", "--signing-key", &key]).ok();
-    ctl(version, &nodes[0], &["put", "k", "after"]).ok();
+    nodes.iter().for_each(|node| wait_until_serving(version, node));
+
+    etcdctl(version, &nodes[0], &["put", "k", "saved"]).ok();
+    let key = backup.path("keys/signing.key");
+    backup.set("ETCDCTL_ENDPOINTS", &nodes[0].client);
+    let _ = backup.run(&["snapshot", "save", "--signing-key", &key]).ok();
+    etcdctl(version, &nodes[0], &["put", "k", "after"]).ok();
     nodes.iter().for_each(|node| {
-        remembered(node);
+        wait_for_member_id(node);
     });
     nodes
 }
 
-fn lose(node: &mut Node) {
+fn kill_and_delete_data(node: &mut Node) {
     node.kill();
     node.kill_etcd();
     fs::remove_dir_all(node.data_dir()).unwrap();
 }
 
-fn cluster_of(version: &EtcdVersion, node: &Node) -> u64 {
-    let said = ctl(version, node, &["endpoint", "status", "--write-out=json"]).ok();
-    said.json()[0]["Status"]["header"]["cluster_id"].as_u64().unwrap()
+fn cluster_id(version: &EtcdVersion, node: &Node) -> u64 {
+    let output = etcdctl(version, node, &["endpoint", "status", "--write-out=json"]).ok();
+    output.json()[0]["Status"]["header"]["cluster_id"].as_u64().unwrap()
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn all_lose_their_data_and_return_in_any_order() {
-    let (mut place, version) = (Backup::new(), versions::newest());
-    let mut nodes = three(&mut place, version);
-    let old = cluster_of(version, &nodes[0]);
-    nodes.iter_mut().for_each(lose);
+fn members_that_all_lost_their_data_recover_in_any_order() {
+    let mut backup = Backup::new();
+    let version = versions::newest();
+    let mut nodes = start_three_nodes(&mut backup, version);
+    let old_cluster_id = cluster_id(version, &nodes[0]);
+
+    nodes.iter_mut().for_each(kill_and_delete_data);
     for node in &mut nodes[..2] {
-        node.start(&place);
+        node.start(&backup);
         node.is("recovering", wording("node.awaiting-plan"));
     }
-    // The third may have newer data than the snapshot: nobody goes on without its word.
+
+    // The third member may have data newer than the snapshot, so recovery waits for its
+    // declaration.
     nodes[0]
-        .ask(&place, &["recover", "--yes"])
+        .ask(&backup, &["recover", "--yes"])
         .ends_with(21)
         .saying(&wording_with("node.undeclared-voters", &[&"c"]));
-    nodes[2].start(&place);
+
+    nodes[2].start(&backup);
     nodes[2].is("recovering", wording("node.awaiting-plan"));
     nodes[2].kill();
-    let shown = nodes[0].ask(&place, &["recover"]).ok().saying(wording("node.needs-confirmation"));
-    assert!(shown.stdout_text().contains("a, b, c"), "{shown:?}");
-    nodes[0].ask(&place, &["recover", "--yes"]).ok();
-    nodes[1].ask(&place, &["recover", "--yes"]).ends_with(3).saying(wording("node.other-plan"));
-    nodes[..2].iter().for_each(|node| serves(version, node));
-    assert_eq!(ctl(version, &nodes[0], &["get", "k"]).ok().stdout_text(), "k\nsaved\n");
-    let new = cluster_of(version, &nodes[0]);
-    assert_ne!(old, new);
-    ctl(version, &nodes[1], &["put", "k", "new"]).ok();
-    // One that comes late restores the same, and follows.
-    nodes[2].start(&place);
-    serves(version, &nodes[2]);
-    assert_eq!(cluster_of(version, &nodes[2]), new);
-    assert_eq!(ctl(version, &nodes[2], &["get", "k"]).ok().stdout_text(), "k\nnew\n");
-    // One that loses its data again may have voted: it does not begin from the plan once more.
-    let member = remembered(&nodes[0]);
-    lose(&mut nodes[0]);
-    nodes[0].start(&place);
-    let healed = || {
-        let voters = voters(version, &nodes[1]);
-        voters.len() == 3 && !voters.contains(&member)
+
+    let preview =
+        nodes[0].ask(&backup, &["recover"]).ok().saying(wording("node.needs-confirmation"));
+    assert!(preview.stdout_text().contains("a, b, c"), "{preview:?}");
+    nodes[0].ask(&backup, &["recover", "--yes"]).ok();
+    nodes[1].ask(&backup, &["recover", "--yes"]).ends_with(3).saying(wording("node.other-plan"));
+
+    nodes[..2].iter().for_each(|node| wait_until_serving(version, node));
+    assert_eq!(etcdctl(version, &nodes[0], &["get", "k"]).ok().stdout_text(), "k\nsaved\n");
+    let new_cluster_id = cluster_id(version, &nodes[0]);
+    assert_ne!(old_cluster_id, new_cluster_id);
+    etcdctl(version, &nodes[1], &["put", "k", "new"]).ok();
+
+    // A member that starts late restores the same snapshot and catches up.
+    nodes[2].start(&backup);
+    wait_until_serving(version, &nodes[2]);
+    assert_eq!(cluster_id(version, &nodes[2]), new_cluster_id);
+    assert_eq!(etcdctl(version, &nodes[2], &["get", "k"]).ok().stdout_text(), "k\nnew\n");
+
+    // A member that loses its data again may have voted, so it must rejoin rather than reuse the
+    // plan.
+    let old_member_id = wait_for_member_id(&nodes[0]);
+    kill_and_delete_data(&mut nodes[0]);
+    nodes[0].start(&backup);
+    let is_replaced = || {
+        let ids = voter_ids(version, &nodes[1]);
+        ids.len() == 3 && !ids.contains(&old_member_id)
     };
-    until("it is a new member", healed, || nodes[0].said());
-    serves(version, &nodes[0]);
-    assert_eq!(ctl(version, &nodes[0], &["get", "k"]).ok().stdout_text(), "k\nnew\n");
+    until("it is a new member", is_replaced, || nodes[0].said());
+    wait_until_serving(version, &nodes[0]);
+    assert_eq!(etcdctl(version, &nodes[0], &["get", "k"]).ok().stdout_text(), "k\nnew\n");
     nodes.iter_mut().for_each(Node::stop);
 }
 
-/// What is archived after the snapshot is restored, too; where it is damaged or gone, the snapshot
-/// is offered, and a person decides.
+/// Recovery includes the changes that were archived after the snapshot. If they are corrupt or
+/// missing, the supervisor offers the snapshot instead, and the operator decides.
 #[test]
-fn the_newest_archived_moment_is_restored_and_not_the_snapshot_before_it() {
-    let (mut place, version) = (Backup::new(), versions::newest());
+fn recovery_restores_the_latest_archived_revision() {
+    let mut backup = Backup::new();
+    let version = versions::newest();
     let stream = json!({"enabled": true, "interval": "1s", "prove": "2s"});
-    let mut nodes = three_with(&mut place, version, &stream);
-    let last = || {
-        let status = place.json(&["stream", "status"]);
+    let mut nodes = start_three_nodes_with_stream(&mut backup, version, &stream);
+
+    let last_archived_revision = || {
+        let status = backup.json(&["stream", "status"]);
         status["parts"].as_array().and_then(|parts| parts.last()?["last"].as_i64())
     };
-    until("the stream has begun", || last().is_some(), || nodes[0].said());
-    let put = ctl(version, &nodes[1], &["put", "k", "archived", "--write-out=json"]).ok();
+    until("the stream has begun", || last_archived_revision().is_some(), || nodes[0].said());
+    let put = etcdctl(version, &nodes[1], &["put", "k", "archived", "--write-out=json"]).ok();
     let revision = put.json()["header"]["revision"].as_i64().unwrap();
-    let archived = || last() >= Some(revision);
-    until("it is archived", archived, || nodes[0].said());
-    nodes.iter_mut().for_each(lose);
+    let is_archived = || last_archived_revision() >= Some(revision);
+    until("it is archived", is_archived, || nodes[0].said());
+
+    nodes.iter_mut().for_each(kill_and_delete_data);
     for node in &mut nodes {
-        node.start(&place);
+        node.start(&backup);
         node.is("recovering", wording("node.awaiting-plan"));
     }
-    let live = place.objects().into_iter().filter(|name| name.contains("/deltas/live/"));
-    let newest = place.object(&live.max().unwrap());
-    let good = fs::read(&newest).unwrap();
-    // Somebody has deleted it, and this machine has seen it.
-    drop(place.run(&["stream", "status"]));
-    fs::remove_file(&newest).unwrap();
-    let shown = nodes[0].ask(&place, &["recover"]).ok();
-    shown.saying(wording("node.changes-excluded")).saying(wording("stream.changes-missing"));
-    let mut bad = good.clone();
-    *bad.last_mut().unwrap() ^= 1;
-    fs::write(&newest, bad).unwrap();
-    let shown = nodes[0].ask(&place, &["recover"]).ok();
-    let shown = shown.saying(wording("node.changes-excluded"));
-    let snapshot = place.ids().remove(0);
-    assert!(shown.stdout_text().contains(&snapshot), "{shown:?}");
-    fs::write(&newest, good).unwrap();
-    let named = nodes[0].ask(&place, &["recover", &format!("@r{revision}")]).ok().stdout_text();
-    assert!(named.contains(&format!("-r{revision:020}-")), "{named}");
-    let shown = nodes[0].ask(&place, &["recover"]).ok().saying(wording("node.needs-confirmation"));
-    assert!(!shown.stderr.contains(wording("node.changes-excluded")), "{shown:?}");
-    let count = place.ids().len();
-    nodes[1].ask(&place, &["recover", "--yes"]).ok();
-    assert_eq!(place.ids().len(), count, "the moment is a snapshot already");
-    nodes.iter().for_each(|node| serves(version, node));
-    let clusters: Vec<u64> = nodes.iter().map(|node| cluster_of(version, node)).collect();
-    assert!(clusters.windows(2).all(|pair| pair[0] == pair[1]), "{clusters:?}");
-    assert_eq!(ctl(version, &nodes[2], &["get", "k"]).ok().stdout_text(), "k\narchived\n");
+
+    let live_segments = backup.objects().into_iter().filter(|name| name.contains("/deltas/live/"));
+    let newest_segment = backup.object(&live_segments.max().unwrap());
+    let original = fs::read(&newest_segment).unwrap();
+
+    // Deletes the newest segment after this host has recorded it in its local state.
+    drop(backup.run(&["stream", "status"]));
+    fs::remove_file(&newest_segment).unwrap();
+    let preview = nodes[0].ask(&backup, &["recover"]).ok();
+    preview.saying(wording("node.changes-excluded")).saying(wording("stream.changes-missing"));
+
+    let mut corrupt = original.clone();
+    *corrupt.last_mut().unwrap() ^= 1;
+    fs::write(&newest_segment, corrupt).unwrap();
+    let preview = nodes[0].ask(&backup, &["recover"]).ok();
+    let preview = preview.saying(wording("node.changes-excluded"));
+    let snapshot = backup.ids().remove(0);
+    assert!(preview.stdout_text().contains(&snapshot), "{preview:?}");
+
+    fs::write(&newest_segment, original).unwrap();
+    let explicit_preview =
+        nodes[0].ask(&backup, &["recover", &format!("@r{revision}")]).ok().stdout_text();
+    assert!(explicit_preview.contains(&format!("-r{revision:020}-")), "{explicit_preview}");
+    let preview =
+        nodes[0].ask(&backup, &["recover"]).ok().saying(wording("node.needs-confirmation"));
+    assert!(!preview.stderr.contains(wording("node.changes-excluded")), "{preview:?}");
+
+    let snapshot_count = backup.ids().len();
+    nodes[1].ask(&backup, &["recover", "--yes"]).ok();
+    assert_eq!(backup.ids().len(), snapshot_count, "the moment is a snapshot already");
+
+    nodes.iter().for_each(|node| wait_until_serving(version, node));
+    let cluster_ids: Vec<u64> = nodes.iter().map(|node| cluster_id(version, node)).collect();
+    assert!(cluster_ids.windows(2).all(|pair| pair[0] == pair[1]), "{cluster_ids:?}");
+    assert_eq!(etcdctl(version, &nodes[2], &["get", "k"]).ok().stdout_text(), "k\narchived\n");
     nodes.iter_mut().for_each(Node::stop);
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_survivor_that_was_given_up_joins_the_new_cluster() {
-    let (mut place, version) = (Backup::new(), versions::newest());
-    let mut nodes = three(&mut place, version);
-    nodes[..2].iter_mut().for_each(lose);
+fn survivor_that_was_given_up_joins_the_new_cluster() {
+    let mut backup = Backup::new();
+    let version = versions::newest();
+    let mut nodes = start_three_nodes(&mut backup, version);
+
+    nodes[..2].iter_mut().for_each(kill_and_delete_data);
     for node in &mut nodes[..2] {
-        node.start(&place);
+        node.start(&backup);
         node.is("recovering", wording("node.awaiting-plan"));
     }
-    let refused = nodes[0].ask(&place, &["recover", "--yes"]).ends_with(21);
+
+    let refused = nodes[0].ask(&backup, &["recover", "--yes"]).ends_with(21);
     refused.saying(&wording_with("node.newer-survivor", &[&"c"])).saying("snapshot import");
-    let said = nodes[0].ask(&place, &["recover", "--give-up", "c", "--yes"]).ok();
-    said.saying(&wording_with("node.newer-survivor", &[&"c"]))
+    let output = nodes[0].ask(&backup, &["recover", "--give-up", "c", "--yes"]).ok();
+    output
+        .saying(&wording_with("node.newer-survivor", &[&"c"]))
         .saying(wording("node.older-revision-restored"));
-    nodes[..2].iter().for_each(|node| serves(version, node));
-    let new = cluster_of(version, &nodes[0]);
-    let joined = || voters(version, &nodes[0]).len() == 3;
+    nodes[..2].iter().for_each(|node| wait_until_serving(version, node));
+
+    let new_cluster_id = cluster_id(version, &nodes[0]);
+    let joined = || voter_ids(version, &nodes[0]).len() == 3;
     until("the survivor has joined", joined, || nodes[2].said());
-    serves(version, &nodes[2]);
-    assert_eq!(cluster_of(version, &nodes[2]), new);
-    let kept = nodes[2].data_dir().read_dir().unwrap().flatten();
-    let kept = kept.filter(|entry| entry.file_name().to_string_lossy().starts_with("member.2"));
-    assert_eq!(kept.count(), 2, "its data and a note are kept");
+    wait_until_serving(version, &nodes[2]);
+    assert_eq!(cluster_id(version, &nodes[2]), new_cluster_id);
+
+    let entries = nodes[2].data_dir().read_dir().unwrap().flatten();
+    let moved_aside =
+        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("member.2"));
+    assert_eq!(moved_aside.count(), 2, "its data and a note are kept");
     nodes.iter_mut().for_each(Node::stop);
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn nodes_recover_unasked_where_that_is_configured() {
-    let (mut place, version) = (Backup::new(), versions::newest());
-    let mut nodes = three(&mut place, version);
-    nodes.iter_mut().for_each(lose);
+fn nodes_recover_without_confirmation_if_configured() {
+    let mut backup = Backup::new();
+    let version = versions::newest();
+    let mut nodes = start_three_nodes(&mut backup, version);
+
+    nodes.iter_mut().for_each(kill_and_delete_data);
     for node in &mut nodes {
         node.config["node"]["recover_unasked"] = json!(true);
         node.write();
-        node.start(&place);
+        node.start(&backup);
     }
-    nodes.iter().for_each(|node| serves(version, node));
-    assert_eq!(ctl(version, &nodes[2], &["get", "k"]).ok().stdout_text(), "k\nsaved\n");
-    let clusters: Vec<u64> = nodes.iter().map(|node| cluster_of(version, node)).collect();
-    assert!(clusters.windows(2).all(|pair| pair[0] == pair[1]), "{clusters:?}");
+
+    nodes.iter().for_each(|node| wait_until_serving(version, node));
+    assert_eq!(etcdctl(version, &nodes[2], &["get", "k"]).ok().stdout_text(), "k\nsaved\n");
+    let cluster_ids: Vec<u64> = nodes.iter().map(|node| cluster_id(version, node)).collect();
+    assert!(cluster_ids.windows(2).all(|pair| pair[0] == pair[1]), "{cluster_ids:?}");
     nodes.iter_mut().for_each(Node::stop);
 }
 
-/// Somebody who can write to the store and has no key is in the way, and no more than that.
+/// An attacker who can write to the repository but has no key can delay a recovery, but nothing
+/// more.
 #[test]
 #[ignore = "extended: slow"]
-fn a_forged_plan_is_named_and_moves_nothing() {
+fn forged_recovery_plan_is_reported_and_moves_no_data() {
     for signed in [true, false] {
-        let (mut place, version) = (Backup::new(), versions::newest());
-        let mut node = recovering(&mut place, version, &["a"], &json!({})).remove(0);
+        let mut backup = Backup::new();
+        let version = versions::newest();
+        let mut node =
+            start_recoverable_cluster(&mut backup, version, &["a"], &json!({})).remove(0);
         node.kill();
         node.kill_etcd();
         let db = node.data_dir().join("member/snap/db");
@@ -219,34 +261,49 @@ fn a_forged_plan_is_named_and_moves_nothing() {
             repository.remove("public_key");
             node.write();
         }
-        node.start(&place);
+        node.start(&backup);
         node.is("recovering", wording("node.awaiting-plan"));
-        let declared = || place.objects().into_iter().find(|name| name.contains("/lost/"));
-        let lost = declared().filter(|name| name.ends_with(".json")).unwrap();
-        let loss: Value = serde_json::from_slice(&fs::read(place.object(&lost)).unwrap()).unwrap();
-        let (folder, _) = lost.split_once("/lost/").unwrap();
-        let plan = place.object(&format!("{folder}/plan.json"));
+
+        let find_declaration = || backup.objects().into_iter().find(|name| name.contains("/lost/"));
+        let declaration_key = find_declaration().filter(|name| name.ends_with(".json")).unwrap();
+        let declaration: Value =
+            serde_json::from_slice(&fs::read(backup.object(&declaration_key)).unwrap()).unwrap();
+        let (prefix, _) = declaration_key.split_once("/lost/").unwrap();
+        let plan_path = backup.object(&format!("{prefix}/plan.json"));
         let forged = json!({
-            "format": 1, "lost": loss["cluster_id"], "snapshot": place.ids()[0], "token": "t",
-            "bump": 0, "cluster_id": "1", "members": loss["members"], "given_up": [],
+            "format": 1,
+            "lost": declaration["cluster_id"],
+            "snapshot": backup.ids()[0],
+            "token": "t",
+            "bump": 0,
+            "cluster_id": "1",
+            "members": declaration["members"],
+            "given_up": [],
             "planned_at": "2026-01-01T00:00:00Z",
         });
-        fs::write(&plan, forged.to_string()).unwrap();
+        fs::write(&plan_path, forged.to_string()).unwrap();
+
         let mismatch = wording_with("node.plan-cluster-mismatch", &[&1]);
-        let why = if signed { wording("node.plan-unsigned") } else { &mismatch };
-        let named = || node.status()["why"].as_str().is_some_and(|text| text.contains(why));
-        until("the node says what it thinks of it", named, || {
+        let reason = if signed { wording("node.plan-unsigned") } else { &mismatch };
+        let is_reported =
+            || node.status()["why"].as_str().is_some_and(|text| text.contains(reason));
+        until("the node says what it thinks of it", is_reported, || {
             format!("{:#}\n{}", node.status(), node.said())
         });
         assert!(node.status()["next"].as_str().unwrap().contains("plan.json"), "{signed}");
-        let said = node.ask(&place, &["recover", "--yes"]);
-        assert!(said.code != 0 && !said.stderr.contains(wording("node.other-plan")), "{said:?}");
-        said.saying("plan.json").saying(wording("node.delete-plan"));
+
+        let output = node.ask(&backup, &["recover", "--yes"]);
+        assert!(
+            output.code != 0 && !output.stderr.contains(wording("node.other-plan")),
+            "{output:?}"
+        );
+        output.saying("plan.json").saying(wording("node.delete-plan"));
         assert!(db.exists(), "nothing was moved");
-        fs::remove_file(plan).unwrap();
-        node.ask(&place, &["recover", "--yes"]).ok();
-        serves(version, &node);
-        assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nsaved\n");
+
+        fs::remove_file(plan_path).unwrap();
+        node.ask(&backup, &["recover", "--yes"]).ok();
+        wait_until_serving(version, &node);
+        assert_eq!(etcdctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nsaved\n");
         node.stop();
     }
 }

@@ -1,7 +1,10 @@
-//! A random walk over what befalls three nodes, while clients write and read. What a client was
-//! told stays true: a read never gives less than what was acknowledged before it began, nor less
-//! than what an earlier read of anybody gave. `ETCDR_TEST_ROUNDS=300` for the full number of steps;
-//! `ETCDR_TEST_SEED` walks the same way again.
+//! Injects random faults into three nodes while clients write and read.
+//!
+//! Each key holds a counter. A read must never return less than a write that was acknowledged
+//! before the read started, or less than an earlier read by any client.
+//!
+//! Set `ETCDR_TEST_ROUNDS=300` for a full run, and `ETCDR_TEST_SEED` to repeat a sequence of
+//! faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,32 +28,37 @@ use etcdr_tests::workload::any_client;
 use etcdr_tests::{clock, rounds, versions};
 use serde_json::json;
 
-use super::{remembered, serves, voters};
+use super::{voter_ids, wait_for_member_id, wait_until_serving};
 
-/// Keys, each with one writer.
-const KEYS: usize = 4;
-/// Name of the store in the network.
-const STORE: &str = "store";
-/// Longer than members wait for a leader before they choose another.
-const APART: Duration = Duration::from_secs(4);
+/// The number of keys. Each key has exactly one writer.
+const KEY_COUNT: usize = 4;
+/// The name of the S3 server in the simulated network.
+const STORE_HOST: &str = "store";
+/// The duration of a network partition, which is longer than etcd's election timeout.
+const PARTITION_DURATION: Duration = Duration::from_secs(4);
 
-/// What is known of one key: its values only grow.
+/// The writes and reads that clients have observed for one key, whose value only increases.
 #[derive(Default)]
-struct Register {
+struct KeyCounter {
+    /// The highest value whose write etcd has acknowledged.
     acknowledged: AtomicU64,
+    /// The highest value that a client has tried to write.
     attempted: AtomicU64,
-    /// The highest that any client has read.
-    seen: AtomicU64,
-    /// Writes that nobody was told the end of: each may take place at any time after it began.
-    unsure: Mutex<BTreeSet<u64>>,
+    /// The highest value that any client has read.
+    highest_read: AtomicU64,
+    /// The values whose write returned an error. Such a write may still take effect at any later
+    /// time.
+    indeterminate: Mutex<BTreeSet<u64>>,
+    /// The number of successful writes.
     writes: AtomicU64,
+    /// The number of successful reads.
     reads: AtomicU64,
 }
 
-/// Small, and the same for the same seed.
-struct Random(u64);
+/// A small pseudorandom number generator that produces the same sequence for the same seed.
+struct SeededRng(u64);
 
-impl Random {
+impl SeededRng {
     fn below(&mut self, limit: usize) -> usize {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -58,48 +66,57 @@ impl Random {
     }
 }
 
-/// Reads a key, and compares it with what anybody was told before.
-async fn read(client: &Client, at: usize, register: &Register) -> Option<()> {
-    let told = &[&register.acknowledged, &register.seen];
-    let least = told.iter().map(|told| told.load(Ordering::SeqCst)).max().unwrap();
-    let request = RangeRequest { key: format!("walk-{at}").into(), ..RangeRequest::default() };
+/// Reads a key, and asserts that its value is consistent with earlier reads and writes. Returns
+/// `None` if the request fails.
+async fn read_and_check(client: &Client, index: usize, counter: &KeyCounter) -> Option<()> {
+    let lower_bounds = &[&counter.acknowledged, &counter.highest_read];
+    let min = lower_bounds.iter().map(|bound| bound.load(Ordering::SeqCst)).max().unwrap();
+
+    let request = RangeRequest { key: format!("walk-{index}").into(), ..RangeRequest::default() };
     let reply = client.range(request).await.ok()?;
-    let value = reply.kvs.first().map(|row| String::from_utf8_lossy(&row.value).parse().unwrap());
-    let (found, most) = (value.unwrap_or(0), register.attempted.load(Ordering::SeqCst));
-    let late = register.unsure.lock().unwrap().contains(&found);
-    let right = late || (least..=most).contains(&found);
-    assert!(right, "key {at}: {found} is not in {least}..={most}");
-    register.seen.fetch_max(found, Ordering::SeqCst);
-    register.reads.fetch_add(1, Ordering::Relaxed);
+    let value = reply.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).parse().unwrap());
+
+    let actual = value.unwrap_or(0);
+    let max = counter.attempted.load(Ordering::SeqCst);
+    let is_delayed_write = counter.indeterminate.lock().unwrap().contains(&actual);
+    let is_consistent = is_delayed_write || (min..=max).contains(&actual);
+    assert!(is_consistent, "key {index}: {actual} is not in {min}..={max}");
+
+    counter.highest_read.fetch_max(actual, Ordering::SeqCst);
+    counter.reads.fetch_add(1, Ordering::Relaxed);
     Some(())
 }
 
-/// Writes one key, and reads it and the others, at any member that answers, until `over`.
-async fn write(
+/// Repeatedly increments one key and reads all keys, through any reachable member, until `stop` is
+/// set.
+async fn run_client(
     endpoints: Vec<String>,
-    at: usize,
-    registers: Arc<[Register; KEYS]>,
-    over: Arc<AtomicBool>,
+    index: usize,
+    counters: Arc<[KeyCounter; KEY_COUNT]>,
+    stop: Arc<AtomicBool>,
 ) {
-    let (mut turn, own) = (at, &registers[at]);
-    while !over.load(Ordering::Relaxed) {
+    let mut turn = index;
+    let own_counter = &counters[index];
+    while !stop.load(Ordering::Relaxed) {
         turn += 1;
         let Some(client) = any_client(&endpoints, turn).await else {
-            // The next one answers, as a rule.
+            // The next member is usually reachable.
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        for other in 0..20 {
-            let next = own.attempted.fetch_add(1, Ordering::SeqCst) + 1;
-            if client.writer().put(format!("walk-{at}"), next.to_string(), 0).await.is_err() {
-                own.unsure.lock().unwrap().insert(next);
+
+        for offset in 0..20 {
+            let next = own_counter.attempted.fetch_add(1, Ordering::SeqCst) + 1;
+            if client.writer().put(format!("walk-{index}"), next.to_string(), 0).await.is_err() {
+                own_counter.indeterminate.lock().unwrap().insert(next);
                 break;
             }
-            own.acknowledged.store(next, Ordering::SeqCst);
-            own.writes.fetch_add(1, Ordering::Relaxed);
-            let others = (at + other) % KEYS;
-            if read(&client, at, own).await.is_none()
-                || read(&client, others, &registers[others]).await.is_none()
+            own_counter.acknowledged.store(next, Ordering::SeqCst);
+            own_counter.writes.fetch_add(1, Ordering::Relaxed);
+
+            let other_index = (index + offset) % KEY_COUNT;
+            if read_and_check(&client, index, own_counter).await.is_none()
+                || read_and_check(&client, other_index, &counters[other_index]).await.is_none()
             {
                 break;
             }
@@ -108,7 +125,7 @@ async fn write(
     }
 }
 
-/// What befalls a node.
+/// A fault that the test injects into one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     EtcdKilled,
@@ -116,13 +133,13 @@ enum Fault {
     BothKilled,
     Restarted,
     DataDeleted,
-    DatabaseCut,
-    LogFlipped,
-    /// Nothing gets through between it and the others.
-    Parted,
-    /// The same, and its data are deleted meanwhile.
-    PartedAndDeleted,
-    /// Its certificate for the other members has expired when it is started.
+    DatabaseTruncated,
+    WalCorrupted,
+    /// The node is cut off from the other nodes and from the repository.
+    Partitioned,
+    /// The node is partitioned, and its data directory is deleted during the partition.
+    PartitionedAndDeleted,
+    /// The node restarts with an expired peer certificate.
     CertificateExpired,
 }
 
@@ -132,59 +149,72 @@ const FAULTS: [Fault; 10] = [
     Fault::BothKilled,
     Fault::Restarted,
     Fault::DataDeleted,
-    Fault::DatabaseCut,
-    Fault::LogFlipped,
-    Fault::Parted,
-    Fault::PartedAndDeleted,
+    Fault::DatabaseTruncated,
+    Fault::WalCorrupted,
+    Fault::Partitioned,
+    Fault::PartitionedAndDeleted,
     Fault::CertificateExpired,
 ];
 
 impl Fault {
-    /// Whether the member becomes a new one.
-    fn makes_anew(self) -> bool {
-        let anew = [Self::DataDeleted, Self::DatabaseCut, Self::LogFlipped, Self::PartedAndDeleted];
-        anew.contains(&self)
+    /// Returns `true` if the member must rejoin with a new ID after this fault.
+    fn replaces_member(self) -> bool {
+        let destructive = [
+            Self::DataDeleted,
+            Self::DatabaseTruncated,
+            Self::WalCorrupted,
+            Self::PartitionedAndDeleted,
+        ];
+        destructive.contains(&self)
     }
 }
 
-/// Three nodes, and what is between them.
-struct Walk {
-    place: Backup,
+/// A cluster of three nodes on a simulated network, into which faults can be injected.
+struct FaultyCluster {
+    backup: Backup,
     version: &'static EtcdVersion,
     nodes: Vec<Node>,
     network: Network,
     certs: Certs,
-    /// Holds the repository.
+    /// The S3 server that stores the repository.
     _store: S3,
 }
 
-fn install(pair: &Pair, file: &str) {
+fn install_certificate(pair: &Pair, file: &str) {
     fs::copy(&pair.cert, format!("{file}.pem")).unwrap();
     fs::copy(&pair.key, format!("{file}.key")).unwrap();
 }
 
-impl Walk {
-    /// Members speak TLS with one another, through the network. The clocks of two nodes are an hour
-    /// wrong, in both directions: S3 refuses their requests, as it does everywhere.
+impl FaultyCluster {
+    /// Starts three nodes whose peer traffic uses TLS over the simulated network. One node's clock
+    /// is an hour fast and another's is an hour slow, so the S3 server rejects their requests, as
+    /// real S3 would.
     #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-    fn begin() -> Self {
-        let (store, network, certs) = (S3::start(), Network::default(), Certs::new());
-        let address = network.front(STORE, &store.address);
-        let place = Backup::at(&store.url(), &store.env(&address));
+    fn start() -> Self {
+        let store = S3::start();
+        let network = Network::default();
+        let certs = Certs::new();
+        let address = network.front(STORE_HOST, &store.address);
+        let backup = Backup::at(&store.url(), &store.env(&address));
         let version = versions::newest();
-        let mut nodes = Node::fleet(&place, version, &["a", "b", "c"]);
-        let front = |node: &Node, flag: &str| {
+        let mut nodes = Node::fleet(&backup, version, &["a", "b", "c"]);
+
+        let proxy_address = |node: &Node, flag: &str| {
             let url = node.config["node"]["flags"][flag].as_str().unwrap().to_owned();
             network.front(&node.name, url.trim_start_matches("http://"))
         };
-        let peers: Vec<_> = nodes.iter().map(|node| front(node, "listen-peer-urls")).collect();
+        let peers: Vec<_> =
+            nodes.iter().map(|node| proxy_address(node, "listen-peer-urls")).collect();
         let members = nodes.iter().zip(&peers);
         let members: Vec<_> =
             members.map(|(node, peer)| format!("{}=https://{peer}", node.name)).collect();
-        for ((node, peer), seconds) in nodes.iter_mut().zip(&peers).zip([0, 3600, -3600]) {
-            let client = format!("http://{}", front(node, "listen-client-urls"));
-            let file = place.path(&format!("{}.peer", node.name));
-            install(&certs.server, &file);
+
+        for ((node, peer), clock_skew_seconds) in nodes.iter_mut().zip(&peers).zip([0, 3600, -3600])
+        {
+            let client = format!("http://{}", proxy_address(node, "listen-client-urls"));
+            let file = backup.path(&format!("{}.peer", node.name));
+            install_certificate(&certs.server, &file);
+
             let flags = &mut node.config["node"]["flags"];
             let listen = flags["listen-peer-urls"].as_str().unwrap().replace("http:", "https:");
             for (flag, value) in [
@@ -199,110 +229,120 @@ impl Walk {
             ] {
                 flags[flag] = json!(value);
             }
+
             node.config["node"]["on_data_loss"] = json!("join");
             node.write();
-            if seconds != 0 {
-                node.environment.push(clock::ahead(Path::new(&place.path("")), seconds));
+            if clock_skew_seconds != 0 {
+                node.environment
+                    .push(clock::ahead(Path::new(&backup.path("")), clock_skew_seconds));
             }
-            node.start_with(&place, &["--bootstrap-empty"]);
+            node.start_with(&backup, &["--bootstrap-empty"]);
         }
-        nodes.iter().for_each(|node| serves(version, node));
+        nodes.iter().for_each(|node| wait_until_serving(version, node));
+
         let since: chrono::DateTime<chrono::Utc> =
             nodes[1].status()["since"].as_str().unwrap().parse().unwrap();
         assert!((since - chrono::Utc::now()).num_minutes() > 55, "its clock is right: {since}");
-        Self { place, version, nodes, network, certs, _store: store }
+        Self { backup, version, nodes, network, certs, _store: store }
     }
 
-    fn part(&self, at: usize) {
-        let own = &self.nodes[at].name;
-        self.nodes.iter().for_each(|other| self.network.part(own, &other.name));
-        self.network.part(own, STORE);
+    fn partition_node(&self, index: usize) {
+        let name = &self.nodes[index].name;
+        self.nodes.iter().for_each(|other| self.network.part(name, &other.name));
+        self.network.part(name, STORE_HOST);
     }
 
-    /// The others go on without it.
-    fn others_serve(&self, at: usize) {
-        let others = self.nodes.iter().filter(|other| other.name != self.nodes[at].name);
-        others.for_each(|other| serves(self.version, other));
+    /// Waits until every node other than the one at `index` serves requests.
+    fn wait_until_others_serve(&self, index: usize) {
+        let others = self.nodes.iter().filter(|other| other.name != self.nodes[index].name);
+        others.for_each(|other| wait_until_serving(self.version, other));
     }
 
-    fn befall(&mut self, at: usize, fault: Fault) {
-        let (place, node) = (&self.place, &mut self.nodes[at]);
-        let both_killed = |node: &mut Node| {
+    fn inject_fault(&mut self, index: usize, fault: Fault) {
+        let backup = &self.backup;
+        let node = &mut self.nodes[index];
+        let kill_both = |node: &mut Node| {
             node.kill();
             node.kill_etcd();
         };
+
         match fault {
             Fault::EtcdKilled => node.kill_etcd(),
             Fault::EtcdrKilled => {
                 node.kill();
-                node.start(place);
+                node.start(backup);
             }
             Fault::BothKilled => {
-                both_killed(node);
-                node.start(place);
+                kill_both(node);
+                node.start(backup);
             }
             Fault::Restarted => {
                 node.stop();
-                node.start(place);
+                node.start(backup);
             }
             Fault::DataDeleted => {
-                both_killed(node);
+                kill_both(node);
                 fs::remove_dir_all(node.data_dir()).unwrap();
-                node.start(place);
+                node.start(backup);
             }
-            Fault::DatabaseCut => {
-                both_killed(node);
+            Fault::DatabaseTruncated => {
+                kill_both(node);
                 let db = node.data_dir().join("member/snap/db");
                 fs::OpenOptions::new().write(true).open(db).unwrap().set_len(5000).unwrap();
-                node.start(place);
+                node.start(backup);
             }
-            Fault::LogFlipped => {
-                both_killed(node);
-                flip(&node.data_dir().join("member/wal"));
-                node.start(place);
+            Fault::WalCorrupted => {
+                kill_both(node);
+                corrupt_wal(&node.data_dir().join("member/wal"));
+                node.start(backup);
             }
-            Fault::Parted => {
-                self.part(at);
-                sleep(APART);
-                self.others_serve(at);
+            Fault::Partitioned => {
+                self.partition_node(index);
+                sleep(PARTITION_DURATION);
+                self.wait_until_others_serve(index);
                 self.network.heal();
             }
-            Fault::PartedAndDeleted => {
-                self.part(at);
-                let node = &mut self.nodes[at];
-                both_killed(node);
+            Fault::PartitionedAndDeleted => {
+                self.partition_node(index);
+                let node = &mut self.nodes[index];
+                kill_both(node);
                 fs::remove_dir_all(node.data_dir()).unwrap();
-                node.start(&self.place);
-                sleep(APART);
-                self.nodes[at].is("joining", wording("node.cannot-join"));
-                self.others_serve(at);
+                node.start(&self.backup);
+                sleep(PARTITION_DURATION);
+                self.nodes[index].is("joining", wording("node.cannot-join"));
+                self.wait_until_others_serve(index);
                 self.network.heal();
             }
-            Fault::CertificateExpired => self.expire(at),
+            Fault::CertificateExpired => self.restart_with_expired_certificate(index),
         }
     }
 
-    fn expire(&mut self, at: usize) {
-        let (place, node) = (&self.place, &mut self.nodes[at]);
-        let file = place.path(&format!("{}.peer", node.name));
+    fn restart_with_expired_certificate(&mut self, index: usize) {
+        let backup = &self.backup;
+        let node = &mut self.nodes[index];
+        let file = backup.path(&format!("{}.peer", node.name));
         node.stop();
-        install(&self.certs.expired, &file);
-        let said = node.said().len();
-        node.start(place);
-        let node = &self.nodes[at];
-        let expired = || {
-            let all = node.said();
-            all.get(said..).is_some_and(|new| new.contains(wording("node.certificate-expired")))
+        install_certificate(&self.certs.expired, &file);
+
+        let log_offset = node.said().len();
+        node.start(backup);
+
+        let node = &self.nodes[index];
+        let is_reported = || {
+            let log = node.said();
+            log.get(log_offset..)
+                .is_some_and(|new_lines| new_lines.contains(wording("node.certificate-expired")))
         };
-        until("the expired certificate is said", expired, || node.said());
+        until("the expired certificate is said", is_reported, || node.said());
+
         node.is("running", "");
-        self.others_serve(at);
-        install(&self.certs.server, &file);
+        self.wait_until_others_serve(index);
+        install_certificate(&self.certs.server, &file);
     }
 }
 
-/// Flips a byte of the first segment of a log.
-fn flip(wal: &Path) {
+/// Flips one bit in the first WAL segment in the directory `wal`.
+fn corrupt_wal(wal: &Path) {
     let segments = wal.read_dir().unwrap().flatten().map(|entry| entry.path());
     let first = segments.filter(|path| path.extension().unwrap() == "wal").min().unwrap();
     let mut bytes = fs::read(&first).unwrap();
@@ -312,58 +352,73 @@ fn flip(wal: &Path) {
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn whatever_befalls_the_nodes_nothing_acknowledged_is_lost() {
-    let mut walk = Walk::begin();
+fn random_faults_never_lose_an_acknowledged_write() {
+    let mut cluster = FaultyCluster::start();
     let seed = std::env::var("ETCDR_TEST_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     eprintln!("ETCDR_TEST_SEED={seed}");
-    let (mut random, over) = (Random(seed), Arc::new(AtomicBool::new(false)));
-    let endpoints: Vec<String> = walk.nodes.iter().map(|node| node.client.clone()).collect();
+
+    let mut random = SeededRng(seed);
+    let stop = Arc::new(AtomicBool::new(false));
+    let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.client.clone()).collect();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let registers: Arc<[Register; KEYS]> = Arc::default();
-    let writers: Vec<_> = (0..KEYS)
-        .map(|at| {
-            let (registers, over) = (Arc::clone(&registers), Arc::clone(&over));
-            runtime.spawn(write(endpoints.clone(), at, registers, over))
+    let counters: Arc<[KeyCounter; KEY_COUNT]> = Arc::default();
+    let writers: Vec<_> = (0..KEY_COUNT)
+        .map(|index| {
+            let counters = Arc::clone(&counters);
+            let stop = Arc::clone(&stop);
+            runtime.spawn(run_client(endpoints.clone(), index, counters, stop))
         })
         .collect();
-    let mut took: BTreeMap<Fault, Vec<Duration>> = BTreeMap::new();
+
+    let mut recovery_times: BTreeMap<Fault, Vec<Duration>> = BTreeMap::new();
     for step in 0..rounds(15) {
-        let (at, began) = (random.below(3), Instant::now());
+        let index = random.below(3);
+        let started = Instant::now();
         let fault = FAULTS[random.below(FAULTS.len())];
-        // Sometimes nobody reaches the repository meanwhile.
-        let store_away = random.below(3) == 0;
-        let old = remembered(&walk.nodes[at]);
-        if store_away {
-            walk.nodes.iter().for_each(|node| walk.network.part(&node.name, STORE));
+        // In about a third of the rounds, no node can reach the repository during the fault.
+        let is_store_unreachable = random.below(3) == 0;
+        let old_id = wait_for_member_id(&cluster.nodes[index]);
+        if is_store_unreachable {
+            cluster.nodes.iter().for_each(|node| cluster.network.part(&node.name, STORE_HOST));
         }
-        walk.befall(at, fault);
-        let healed = || {
-            let (voters, own) = (voters(walk.version, &walk.nodes[at]), &walk.nodes[at]);
-            voters.len() == 3
-                && voters.contains(&old) != fault.makes_anew()
-                && (remembered(own) != old) == fault.makes_anew()
+        cluster.inject_fault(index, fault);
+
+        let has_recovered = || {
+            let ids = voter_ids(cluster.version, &cluster.nodes[index]);
+            let node = &cluster.nodes[index];
+            ids.len() == 3
+                && ids.contains(&old_id) != fault.replaces_member()
+                && (wait_for_member_id(node) != old_id) == fault.replaces_member()
         };
-        let what = format!("{step}: {}: {fault:?}, store away: {store_away}", walk.nodes[at].name);
-        until(&format!("{what}: healed"), healed, || walk.nodes[at].said());
-        walk.nodes.iter().for_each(|node| serves(walk.version, node));
-        walk.network.heal();
+        let description = format!(
+            "{step}: {}: {fault:?}, store away: {is_store_unreachable}",
+            cluster.nodes[index].name
+        );
+        until(&format!("{description}: healed"), has_recovered, || cluster.nodes[index].said());
+        cluster.nodes.iter().for_each(|node| wait_until_serving(cluster.version, node));
+        cluster.network.heal();
         assert!(writers.iter().all(|writer| !writer.is_finished()), "a client was told a lie");
-        eprintln!("{what}: {:.1} s", began.elapsed().as_secs_f32());
-        took.entry(fault).or_default().push(began.elapsed());
+
+        eprintln!("{description}: {:.1} s", started.elapsed().as_secs_f32());
+        recovery_times.entry(fault).or_default().push(started.elapsed());
     }
-    over.store(true, Ordering::Relaxed);
+
+    stop.store(true, Ordering::Relaxed);
     for writer in writers {
         runtime.block_on(writer).unwrap();
     }
-    let sum = |count: fn(&Register) -> &AtomicU64| -> u64 {
-        registers.iter().map(|one| count(one).load(Ordering::Relaxed)).sum()
+
+    let sum = |count: fn(&KeyCounter) -> &AtomicU64| -> u64 {
+        counters.iter().map(|counter| count(counter).load(Ordering::Relaxed)).sum()
     };
-    for (fault, took) in took {
-        let (count, longest) = (took.len(), took.iter().max().unwrap().as_secs_f32());
+    for (fault, durations) in recovery_times {
+        let count = durations.len();
+        let longest = durations.iter().max().unwrap().as_secs_f32();
         eprintln!("{fault:?}: {count} times, healed within {longest:.1} s");
     }
-    let (writes, reads) = (sum(|one| &one.writes), sum(|one| &one.reads));
+    let writes = sum(|counter| &counter.writes);
+    let reads = sum(|counter| &counter.reads);
     eprintln!("{writes} writes were acknowledged, and {reads} reads contradict none of them");
     assert!(writes > 100, "{writes}");
 }
