@@ -1,5 +1,5 @@
-//! `etcdr open`: a moment answers until Ctrl-C, and nothing is left. With a real API server:
-//! `tests/kube`.
+//! `etcdr open` serves a recovery point until it is interrupted, and then removes its sandbox.
+//! `tests/kube` covers the command with a real API server.
 
 use etcdr_tests::backup::Backup;
 use etcdr_tests::fleet::until;
@@ -10,55 +10,66 @@ use etcdr_tests::{versions, workload};
 use crate::stream::lease;
 use crate::stream::{archived, archiving};
 
-pub(crate) fn endpoint(open: &mut Running) -> String {
-    let printed =
+/// Waits until `etcdr open` prints its endpoint, and returns that endpoint.
+pub(crate) fn wait_for_endpoint(open: &mut Running) -> String {
+    let parse_endpoint =
         |log: String| Some(log.split_once("ENDPOINTS=")?.1.split_once('\n')?.0.to_owned());
-    until("an answer", || printed(open.log()).is_some() || !open.alive(), String::new);
-    printed(open.log()).unwrap_or_else(|| panic!("{}", open.log()))
+    until("an answer", || parse_endpoint(open.log()).is_some() || !open.alive(), String::new);
+    parse_endpoint(open.log()).unwrap_or_else(|| panic!("{}", open.log()))
 }
 
 #[test]
-fn a_moment_answers_until_it_is_interrupted() {
-    let mut place = Backup::new();
-    let programs = &versions::newest().dir;
-    place.set("ETCD_BIN_DIR", &programs.display().to_string());
-    let (mut cluster, mut agents) = archiving(&mut place, |_| ());
+fn open_serves_a_recovery_point_until_interrupted() {
+    let mut backup = Backup::new();
+    let etcd_bin_dir = &versions::newest().dir;
+    backup.set("ETCD_BIN_DIR", &etcd_bin_dir.display().to_string());
+    let (mut cluster, mut agents) = archiving(&mut backup, |_| ());
+
     let lease = lease(&cluster);
     cluster.ctl(&["put", "/a", "then", &lease]);
     let lease = lease.trim_start_matches("--lease=");
-    let moment = format!("@r{}", cluster.revision());
+    let recovery_point = format!("@r{}", cluster.revision());
     cluster.ctl(&["put", "/a", "later"]);
     cluster.ctl(&["put", "/registry/namespaces/default", "{}"]);
     archived(&cluster, &agents);
     agents[0].kill();
+
     workload::enable_auth(&mut cluster);
-    place.watch(&cluster);
-    place.save();
-    let sandbox = place.path("s");
+    backup.watch(&cluster);
+    backup.save();
+
+    let sandbox = backup.path("s");
     let cases = [
-        (&[&*moment][..], "http://127.0.0.1:", "then"),
+        (&[&*recovery_point][..], "http://127.0.0.1:", "then"),
         (&["latest", "--socket"], "unix:", "later"),
     ];
-    for (words, scheme, value) in cases {
-        let mut open = place.spawn(&[&["open", "--sandbox", &sandbox], words].concat());
-        let endpoint = endpoint(&mut open);
+    for (args, scheme, value) in cases {
+        let mut open = backup.spawn(&[&["open", "--sandbox", &sandbox], args].concat());
+        let endpoint = wait_for_endpoint(&mut open);
         assert!(endpoint.starts_with(scheme), "{endpoint}");
-        let ctl = |words: &[&str]| {
-            run(&programs.join("etcdctl"), &[words, &["--endpoints", &endpoint]].concat())
+
+        let ctl = |args: &[&str]| {
+            run(&etcd_bin_dir.join("etcdctl"), &[args, &["--endpoints", &endpoint]].concat())
         };
         assert_eq!(ctl(&["get", "/a", "--print-value-only"]).ok().stdout_text().trim(), value);
-        let left = ctl(&["lease", "timetolive", lease, "-w", "json"]).ok().json();
-        assert!(left["ttl"].as_i64().unwrap() > 300 * 86_400, "{left}");
+        let lease_status = ctl(&["lease", "timetolive", lease, "-w", "json"]).ok().json();
+        assert!(lease_status["ttl"].as_i64().unwrap() > 300 * 86_400, "{lease_status}");
+
         open.signal("INT");
         assert_eq!(open.wait(), 0, "{}", open.log());
         assert_ne!(ctl(&["get", "/a", "--command-timeout=300ms"]).code, 0);
         assert_eq!(std::fs::read_dir(&sandbox).unwrap().count(), 0);
     }
-    let with = |name, program| {
-        place.run(&["open", name, "--sandbox", &sandbox, "--kube-apiserver", program])
+
+    let open_with_api_server = |name, program| {
+        backup.run(&["open", name, "--sandbox", &sandbox, "--kube-apiserver", program])
     };
-    with("latest", "/no/such/program").ends_with(2);
-    with("latest", "/bin/false").ends_with(1).saying(wording("open.api-server-exited"));
-    with(&moment, "/bin/false").ends_with(1).saying(wording("open.no-namespace"));
+    open_with_api_server("latest", "/no/such/program").ends_with(2);
+    open_with_api_server("latest", "/bin/false")
+        .ends_with(1)
+        .saying(wording("open.api-server-exited"));
+    open_with_api_server(&recovery_point, "/bin/false")
+        .ends_with(1)
+        .saying(wording("open.no-namespace"));
     assert_eq!(std::fs::read_dir(&sandbox).unwrap().count(), 0);
 }

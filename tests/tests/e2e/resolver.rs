@@ -15,29 +15,30 @@ use serde_json::{Value, json};
 use crate::external_snapshots::gzip;
 use crate::stream::{archived, archiving};
 
+/// The etcd key whose value is the revision at which it was written.
 const KEY: &str = "/revision";
 
 /// Configures a secondary repository `second`, with the same recipient as the primary one.
-pub(crate) fn add_secondary(place: &mut Backup) {
+pub(crate) fn add_secondary_repository(backup: &mut Backup) {
     let config = json!({
-        "repository": {"url": place.repository},
-        "repositories": [{"name": "second", "url": format!("file://{}", place.path("second"))}],
+        "repository": {"url": backup.repository},
+        "repositories": [{"name": "second", "url": format!("file://{}", backup.path("second"))}],
     });
-    fs::write(place.path("etcdr.yaml"), config.to_string()).unwrap();
-    place.unset("ETCDR_REPOSITORY");
-    place.run(&["init", "--repository", "second", "--recipient", &place.recipient()]).ok();
+    fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
+    backup.unset("ETCDR_REPOSITORY");
+    backup.run(&["init", "--repository", "second", "--recipient", &backup.recipient()]).ok();
 }
 
 /// Writes a new revision whose value is its own number, and returns that number.
-fn next_revision(cluster: &Cluster) -> i64 {
+fn write_next_revision(cluster: &Cluster) -> i64 {
     let revision = cluster.revision() + 1;
     cluster.ctl(&["put", KEY, &revision.to_string()]);
     revision
 }
 
-/// The ways to give a command its data.
+/// The kinds of source that a command can read.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Kind {
+enum SourceKind {
     Snapshot,
     PointInTime,
     SecondRepository,
@@ -47,84 +48,96 @@ enum Kind {
     DataDirectory,
 }
 
-impl Kind {
+impl SourceKind {
     fn is_path(self) -> bool {
         matches!(self, Self::File | Self::CompressedFile | Self::DataDirectory)
     }
 }
 
-/// One source of each kind, each at another revision.
+/// A fixture with one source of each kind, each at a different revision.
 struct Sources {
-    place: Backup,
+    backup: Backup,
     cluster: Cluster,
-    all: Vec<(Kind, String, i64)>,
+    /// The kind, the command-line name or path, and the revision of each source.
+    entries: Vec<(SourceKind, String, i64)>,
 }
 
 impl Sources {
     fn new() -> Self {
-        let mut place = Backup::new();
-        place.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
-        let (cluster, mut agents) = archiving(&mut place, |_| ());
-        add_secondary(&mut place);
+        let mut backup = Backup::new();
+        backup.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
+        let (cluster, mut agents) = archiving(&mut backup, |_| ());
+        add_secondary_repository(&mut backup);
 
-        let revision = next_revision(&cluster);
-        let mut all = vec![(Kind::Snapshot, place.save(), revision)];
+        let revision = write_next_revision(&cluster);
+        let mut entries = vec![(SourceKind::Snapshot, backup.save(), revision)];
 
-        let revision = next_revision(&cluster);
-        all.push((Kind::PointInTime, format!("@r{revision}"), revision));
-        next_revision(&cluster);
+        let revision = write_next_revision(&cluster);
+        entries.push((SourceKind::PointInTime, format!("@r{revision}"), revision));
+        write_next_revision(&cluster);
         archived(&cluster, &agents);
         agents[0].kill();
 
-        let revision = next_revision(&cluster);
-        place.json(&["snapshot", "save", "--repository", "second"]);
-        all.push((Kind::SecondRepository, "latest".to_owned(), revision));
+        let revision = write_next_revision(&cluster);
+        backup.json(&["snapshot", "save", "--repository", "second"]);
+        entries.push((SourceKind::SecondRepository, "latest".to_owned(), revision));
 
         let save_file = |name: &str| {
-            let revision = next_revision(&cluster);
-            cluster.ctl(&["snapshot", "save", &place.path(name)]);
-            (place.path(name), revision)
+            let revision = write_next_revision(&cluster);
+            cluster.ctl(&["snapshot", "save", &backup.path(name)]);
+            (backup.path(name), revision)
         };
-        fs::create_dir(place.path("external")).unwrap();
-        all.push((Kind::ExternalFile, "latest".to_owned(), save_file("external/snapshot.db").1));
+        fs::create_dir(backup.path("external")).unwrap();
+        entries.push((
+            SourceKind::ExternalFile,
+            "latest".to_owned(),
+            save_file("external/snapshot.db").1,
+        ));
 
         let (path, revision) = save_file("plain.db");
-        all.push((Kind::File, path, revision));
+        entries.push((SourceKind::File, path, revision));
 
         let (path, revision) = save_file("compressed.db.gz");
         fs::write(&path, gzip(&fs::read(&path).unwrap())).unwrap();
-        all.push((Kind::CompressedFile, path, revision));
+        entries.push((SourceKind::CompressedFile, path, revision));
 
         let (path, revision) = save_file("member.db");
-        let directory = place.path("member");
-        place.run(&["snapshot", "restore", &path, "--data-dir", &directory]).ok();
-        all.push((Kind::DataDirectory, directory, revision));
+        let directory = backup.path("member");
+        backup.run(&["snapshot", "restore", &path, "--data-dir", &directory]).ok();
+        entries.push((SourceKind::DataDirectory, directory, revision));
 
-        place.unset("ETCDR_IDENTITY");
-        Self { place, cluster, all }
+        backup.unset("ETCDR_IDENTITY");
+        Self { backup, cluster, entries }
     }
 
-    /// Replaces `SOURCE` with the source. `--file SOURCE` loses its flag if the source is a name.
-    fn arguments(&self, command: &str, kind: Kind, source: &str) -> Vec<String> {
-        let words = command.split(' ').filter(|word| *word != "--file" || kind.is_path());
-        let mut words: Vec<_> = words.map(|word| word.replace("SOURCE", source)).collect();
-        if kind == Kind::ExternalFile {
-            words.push(format!("--repository=files+{}", self.place.path("external")));
+    /// Splits a command line and replaces `SOURCE` with `source`. Drops `--file` unless the source
+    /// is a path.
+    fn arguments(&self, command: &str, kind: SourceKind, source: &str) -> Vec<String> {
+        let args = command.split(' ').filter(|word| *word != "--file" || kind.is_path());
+        let mut args: Vec<_> = args.map(|word| word.replace("SOURCE", source)).collect();
+        if kind == SourceKind::ExternalFile {
+            args.push(format!("--repository=files+{}", self.backup.path("external")));
         }
-        words
+        args
     }
 
-    /// Runs a command with the identity on a pipe, which can be read only once.
-    fn run(&self, command: &str, kind: Kind, source: &str) -> Said {
-        let mut process = self.place.command(&["--identity", "/dev/stdin", "--output", "json"]);
+    /// Runs a command with the decryption key on a pipe, which can be read only once.
+    fn run(&self, command: &str, kind: SourceKind, source: &str) -> Said {
+        let mut process = self.backup.command(&["--identity", "/dev/stdin", "--output", "json"]);
         process.args(self.arguments(command, kind, source));
-        finish(&mut process, &fs::read(self.place.path("keys/identity.txt")).unwrap())
+        finish(&mut process, &fs::read(self.backup.path("keys/identity.txt")).unwrap())
     }
 
-    /// Checks that a command reads the right revision of each source, or rejects its kind.
+    /// Asserts that a command reads the correct revision from each kind of source that `accepts`
+    /// allows, and rejects the other kinds.
     #[track_caller]
-    fn check(&self, command: &str, accepts: fn(Kind) -> bool, revision: impl Fn(Value) -> Value) {
-        for (kind, source, expected) in &self.all {
+    fn check(
+        &self,
+        command: &str,
+        accepts: fn(SourceKind) -> bool,
+        revision: impl Fn(Value) -> Value,
+    ) {
+        for (kind, source, expected) in &self.entries {
             let output = self.run(command, *kind, source);
             if accepts(*kind) {
                 let actual = revision(output.ok().json());
@@ -136,48 +149,49 @@ impl Sources {
     }
 }
 
-fn field(pointer: &str) -> impl Fn(Value) -> Value {
+/// Returns a function that extracts the value at a JSON pointer from a report.
+fn json_field(pointer: &str) -> impl Fn(Value) -> Value {
     move |report| report.pointer(pointer).unwrap_or_else(|| panic!("{pointer}: {report}")).clone()
 }
 
-fn number(text: &str) -> Value {
+fn parse_number(text: &str) -> Value {
     text.trim().parse::<i64>().unwrap_or_else(|_| panic!("not a number: {text:?}")).into()
 }
 
 #[test]
 fn commands_read_the_same_revision_from_each_kind_of_source() {
     let sources = Sources::new();
-    let Sources { place, cluster, .. } = &sources;
-    let any = |_| true;
+    let Sources { backup, cluster, .. } = &sources;
+    let any_kind = |_| true;
 
     let restore = "restore --file SOURCE --data-dir restored --bump-revision 0 --dry-run";
-    sources.check(restore, any, field("/revision"));
-    sources.check("verify --file SOURCE", any, field("/revision"));
-    sources.check("inspect SOURCE", any, field("/status/revision"));
-    sources.check("snapshot status SOURCE", any, field("/revision"));
-    sources.check(&format!("snapshot get SOURCE {KEY}"), any, field("/keys/0/revision"));
+    sources.check(restore, any_kind, json_field("/revision"));
+    sources.check("verify --file SOURCE", any_kind, json_field("/revision"));
+    sources.check("inspect SOURCE", any_kind, json_field("/status/revision"));
+    sources.check("snapshot status SOURCE", any_kind, json_field("/revision"));
+    sources.check(&format!("snapshot get SOURCE {KEY}"), any_kind, json_field("/keys/0/revision"));
 
-    let live_value = |_| number(&cluster.ctl(&["get", KEY, "--print-value-only"]));
-    sources.check(&format!("undelete SOURCE {KEY} --replace --yes"), any, live_value);
+    let live_value = |_| parse_number(&cluster.ctl(&["get", KEY, "--print-value-only"]));
+    sources.check(&format!("undelete SOURCE {KEY} --replace --yes"), any_kind, live_value);
 
     let exported = |_| {
-        let status = place.json(&["snapshot", "status", "exported.db"]);
+        let status = backup.json(&["snapshot", "status", "exported.db"]);
         assert_eq!(status["digest"], "matches", "{status}");
-        fs::remove_file(place.path("exported.db")).unwrap();
+        fs::remove_file(backup.path("exported.db")).unwrap();
         status["revision"].clone()
     };
     sources.check("snapshot export SOURCE exported.db", |kind| !kind.is_path(), exported);
 
-    // A hold modifies one repository, so `latest` does not reach into the second one.
-    for (kind, source, revision) in &sources.all {
+    // A hold modifies only one repository, so `latest` ignores the secondary repository.
+    for (kind, source, revision) in &sources.entries {
         let output = sources.run("snapshot hold SOURCE --reason test", *kind, source);
-        if kind.is_path() || *kind == Kind::ExternalFile {
+        if kind.is_path() || *kind == SourceKind::ExternalFile {
             output.ends_with(2);
             continue;
         }
         let report = output.ok().json();
-        assert_eq!(report["id"], *sources.all[0].1, "{kind:?}");
-        if *kind == Kind::PointInTime {
+        assert_eq!(report["id"], *sources.entries[0].1, "{kind:?}");
+        if *kind == SourceKind::PointInTime {
             assert_eq!(report["hold"]["stream"]["moments"]["last"], *revision);
         }
     }
@@ -187,20 +201,20 @@ fn commands_read_the_same_revision_from_each_kind_of_source() {
 #[ignore = "extended: starts etcd for each source"]
 fn drill_and_open_start_etcd_on_each_kind_of_source() {
     let sources = Sources::new();
-    let place = &sources.place;
+    let backup = &sources.backup;
 
-    let drilled = field("/scenarios/0/snapshot/revision");
+    let drilled = json_field("/scenarios/0/snapshot/revision");
     sources.check("drill SOURCE --warnings-ok", |kind| !kind.is_path(), drilled);
 
-    for (kind, source, revision) in &sources.all {
+    for (kind, source, revision) in &sources.entries {
         let command = "open SOURCE --identity keys/identity.txt";
         let arguments = sources.arguments(command, *kind, source);
-        let mut open = place.spawn(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
-        let endpoint = crate::open::endpoint(&mut open);
+        let mut open = backup.spawn(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
+        let endpoint = crate::open::wait_for_endpoint(&mut open);
 
         let get = ["get", KEY, "--print-value-only", "--endpoints", &endpoint];
         let value = run(&versions::newest().tool("etcdctl"), &get).ok().stdout_text();
-        assert_eq!(number(&value), *revision, "{kind:?}");
+        assert_eq!(parse_number(&value), *revision, "{kind:?}");
         open.signal("INT");
         until("etcdr open exits", || !open.alive(), String::new);
     }
@@ -208,13 +222,13 @@ fn drill_and_open_start_etcd_on_each_kind_of_source() {
 
 #[test]
 fn commands_that_need_a_stable_database_reject_a_running_member() {
-    let mut place = Backup::new();
-    let cluster = crate::one_member_cluster(&mut place);
+    let mut backup = Backup::new();
+    let cluster = crate::one_member_cluster(&mut backup);
     let directory = cluster.members[0].data_dir.display().to_string();
 
-    let restore = place.run(&["restore", "--file", &directory, "--data-dir", "restored"]);
+    let restore = backup.run(&["restore", "--file", &directory, "--data-dir", "restored"]);
     assert_ne!(restore.code, 0);
-    place.run(&["verify", "--file", &directory]).ends_with(restore.code);
-    place.run(&["snapshot", "get", &directory, KEY]).ends_with(restore.code);
-    place.run(&["open", &directory]).ends_with(restore.code);
+    backup.run(&["verify", "--file", &directory]).ends_with(restore.code);
+    backup.run(&["snapshot", "get", &directory, KEY]).ends_with(restore.code);
+    backup.run(&["open", &directory]).ends_with(restore.code);
 }

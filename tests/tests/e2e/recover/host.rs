@@ -1,4 +1,4 @@
-//! A control-plane host whose kubelet is simulated.
+//! A test fixture for a control plane host with a real etcd and a simulated kubelet.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -19,12 +19,14 @@ use etcdr_tests::versions::newest;
 use serde_json::{Value, json};
 
 /// The path of the data directory inside etcd's container.
-const CONTAINER_DIR: &str = "/var/lib/etcd";
+const CONTAINER_DATA_DIR: &str = "/var/lib/etcd";
+/// The minimum time between two starts of etcd.
 const CRASH_BACKOFF: Duration = Duration::from_millis(300);
 
-/// Runs etcd as a kubelet does after a power failure, when it has not reached an API server: it
-/// keeps restarting a pod whose manifest is gone. Once restarted it forgets that pod, but leaves
-/// the process running.
+/// A simulated kubelet that has not reached an API server since a power failure.
+///
+/// It keeps restarting the etcd pod even after the pod's manifest is removed. When the kubelet
+/// itself restarts, it forgets that pod but leaves the etcd process running.
 pub(super) struct Kubelet {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -39,13 +41,17 @@ impl Kubelet {
             move || {
                 let mut kubelet = command(root.join("bin/kubelet"));
                 kubelet.arg("3600");
-                Running::start(&mut inside(namespace, kubelet), &root.join("kubelet.log"))
+                Running::start(
+                    &mut wrap_in_namespace(namespace, kubelet),
+                    &root.join("kubelet.log"),
+                )
             }
         };
         let mut process = start_process();
 
         let thread = thread::spawn(move || {
-            let (mut pod, mut etcd) = (None, None::<(Running, Instant)>);
+            let mut pod = None;
+            let mut etcd = None::<(Running, Instant)>;
             while !is_stopped.load(Ordering::Relaxed) {
                 if !process.alive() {
                     (process, pod) = (start_process(), None);
@@ -56,7 +62,7 @@ impl Kubelet {
                     !etcd.alive() && started.elapsed() > CRASH_BACKOFF
                 });
                 if let Some(pod) = pod.as_deref().filter(|_| is_due) {
-                    let mut command = inside(namespace, etcd_command(&root, pod));
+                    let mut command = wrap_in_namespace(namespace, etcd_command(&root, pod));
                     etcd = Some((
                         Running::start(&mut command, &root.join("etcd.log")),
                         Instant::now(),
@@ -76,27 +82,32 @@ impl Drop for Kubelet {
     }
 }
 
-/// A file `mounted` in the host's directory overrides the manifest's volume.
+/// Builds the etcd command from a static pod manifest. If the file `mounted` exists in `root`, it
+/// names a data directory that overrides the manifest's volume.
 fn etcd_command(root: &Path, pod: &str) -> Command {
     let volume = pod.lines().find_map(|line| line.trim().strip_prefix("path: "));
     let mounted = fs::read_to_string(root.join("mounted")).ok();
-    let data_dir = mounted.as_deref().or(volume).unwrap_or(CONTAINER_DIR);
+    let data_dir = mounted.as_deref().or(volume).unwrap_or(CONTAINER_DATA_DIR);
 
     let flags = pod.lines().filter_map(|line| line.trim().strip_prefix("- --")?.split(" #").next());
     let mut etcd = command(newest().tool("etcd"));
-    etcd.args(flags.map(|flag| format!("--{flag}").replace(CONTAINER_DIR, data_dir)));
+    etcd.args(flags.map(|flag| format!("--{flag}").replace(CONTAINER_DATA_DIR, data_dir)));
     etcd
 }
 
-fn inside(namespace: Option<Namespace>, command: Command) -> Command {
+fn wrap_in_namespace(namespace: Option<Namespace>, command: Command) -> Command {
     namespace.map(|namespace| namespace.enter(&command)).unwrap_or(command)
 }
 
+/// A control plane host with its own directory, static pod manifest and etcd member.
 pub(super) struct Host {
-    pub(super) place: Backup,
+    pub(super) backup: Backup,
     pub(super) name: String,
+    /// The client URL of the host's etcd member.
     pub(super) endpoint: String,
+    /// The simulated kubelet, or `None` while the kubelet and etcd are stopped.
     pub(super) kubelet: Option<Kubelet>,
+    /// The host's network namespace, or `None` in a single-host test.
     namespace: Option<Namespace>,
 }
 
@@ -105,61 +116,72 @@ impl Host {
         Self::with_flags("")
     }
 
-    /// Starts a single host. `flags` are further lines of etcd's command.
+    /// Starts a single host. `flags` contains additional YAML lines for etcd's command.
     pub(super) fn with_flags(flags: &str) -> Self {
-        Self::cluster(&[(None, "127.0.0.1")], flags).remove(0)
+        Self::start_cluster(&[(None, "127.0.0.1")], flags).remove(0)
     }
 
-    pub(super) fn several(network: &Bridge) -> Vec<Self> {
-        let all = network.hosts.iter().map(|(namespace, address)| (Some(*namespace), &**address));
-        Self::cluster(&all.collect::<Vec<_>>(), "")
+    /// Starts one host in each network namespace of the bridge. The hosts form one cluster.
+    pub(super) fn start_on_bridge(network: &Bridge) -> Vec<Self> {
+        let addresses =
+            network.hosts.iter().map(|(namespace, address)| (Some(*namespace), &**address));
+        Self::start_cluster(&addresses.collect::<Vec<_>>(), "")
     }
 
-    /// Creates a host without a manifest. Its `systemctl` fails, so that no real one is called.
-    pub(super) fn bare(mut place: Backup, name: &str, endpoint: &str) -> Self {
-        let bin = place.dir().join("bin");
-        fs::create_dir_all(place.path("kubernetes/manifests")).unwrap();
+    /// Creates a host without a static pod manifest. Its `systemctl` is a stub that always fails,
+    /// so that the real one is never called.
+    pub(super) fn without_manifest(mut backup: Backup, name: &str, endpoint: &str) -> Self {
+        let bin = backup.dir().join("bin");
+        fs::create_dir_all(backup.path("kubernetes/manifests")).unwrap();
         fs::create_dir(&bin).unwrap();
         let programs = [("etcdr", etcdr()), ("kubelet", "/bin/sleep".as_ref())];
         for (name, target) in programs.into_iter().chain([("systemctl", "/bin/false".as_ref())]) {
             symlink(target, bin.join(name)).unwrap();
         }
 
-        place.set("PATH", &format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
-        place.set("ETCDCTL_ENDPOINTS", endpoint);
-        Self { place, name: name.into(), endpoint: endpoint.into(), kubelet: None, namespace: None }
+        backup.set("PATH", &format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+        backup.set("ETCDCTL_ENDPOINTS", endpoint);
+        Self {
+            backup,
+            name: name.into(),
+            endpoint: endpoint.into(),
+            kubelet: None,
+            namespace: None,
+        }
     }
 
-    /// Starts the hosts of one cluster, each in its own directory, with one repository.
-    fn cluster(addresses: &[(Option<Namespace>, &str)], flags: &str) -> Vec<Self> {
-        let (client, peer) = (free_port(), free_port());
+    /// Starts the hosts of one cluster. Each has its own directory, and all share one repository.
+    fn start_cluster(addresses: &[(Option<Namespace>, &str)], flags: &str) -> Vec<Self> {
+        let client_port = free_port();
+        let peer_port = free_port();
         let members = addresses.iter().enumerate();
-        let members = members.map(|(n, (_, address))| format!("cp{n}=http://{address}:{peer}"));
-        let cluster = members.collect::<Vec<_>>().join(",");
+        let members =
+            members.map(|(n, (_, address))| format!("cp{n}=http://{address}:{peer_port}"));
+        let initial_cluster = members.collect::<Vec<_>>().join(",");
 
         let mut hosts: Vec<Self> = Vec::new();
         for (n, &(namespace, address)) in addresses.iter().enumerate() {
-            let mut place = if n == 0 { Backup::new() } else { Backup::without_repository() };
+            let mut backup = if n == 0 { Backup::new() } else { Backup::without_repository() };
             if let Some(first) = hosts.first() {
-                place.set("ETCDR_REPOSITORY", &first.place.repository);
-                place.set("ETCDR_IDENTITY", &first.place.path("keys/identity.txt"));
+                backup.set("ETCDR_REPOSITORY", &first.backup.repository);
+                backup.set("ETCDR_IDENTITY", &first.backup.path("keys/identity.txt"));
             }
-            let endpoint = format!("http://{address}:{client}");
-            let mut host = Self::bare(place, &format!("cp{n}"), &endpoint);
+            let endpoint = format!("http://{address}:{client_port}");
+            let mut host = Self::without_manifest(backup, &format!("cp{n}"), &endpoint);
             host.namespace = namespace;
 
-            let text = format!(
+            let pod_manifest = format!(
                 "metadata:\n  name: etcd\nspec:\n  containers:\n  - command:\n    - etcd\n    \
-                 - --name=cp{n} # this host\n    - --data-dir={CONTAINER_DIR}\n    \
+                 - --name=cp{n} # this host\n    - --data-dir={CONTAINER_DATA_DIR}\n    \
                  - --listen-client-urls={endpoint}\n    - --advertise-client-urls={endpoint}\n    \
-                 - --listen-peer-urls=http://{address}:{peer}\n    \
-                 - --initial-advertise-peer-urls=http://{address}:{peer}\n    \
-                 - --initial-cluster={cluster}\n{flags}    name: etcd\n    \
-                 volumeMounts: [{{name: data, mountPath: {CONTAINER_DIR}}}]\n  volumes:\n  \
+                 - --listen-peer-urls=http://{address}:{peer_port}\n    \
+                 - --initial-advertise-peer-urls=http://{address}:{peer_port}\n    \
+                 - --initial-cluster={initial_cluster}\n{flags}    name: etcd\n    \
+                 volumeMounts: [{{name: data, mountPath: {CONTAINER_DATA_DIR}}}]\n  volumes:\n  \
                  - name: data\n    hostPath:\n      type: DirectoryOrCreate\n      path: {}\n",
-                host.place.path("etcd")
+                host.backup.path("etcd")
             );
-            fs::write(host.manifest(), text).unwrap();
+            fs::write(host.manifest(), pod_manifest).unwrap();
             fs::set_permissions(host.manifest(), fs::Permissions::from_mode(0o640)).unwrap();
             host.power_on();
             hosts.push(host);
@@ -169,18 +191,18 @@ impl Host {
     }
 
     pub(super) fn manifest(&self) -> PathBuf {
-        self.place.dir().join("kubernetes/manifests/etcd.yaml")
+        self.backup.dir().join("kubernetes/manifests/etcd.yaml")
     }
 
     pub(super) fn database(&self) -> PathBuf {
-        self.place.dir().join("etcd/member/snap/db")
+        self.backup.dir().join("etcd/member/snap/db")
     }
 
     pub(super) fn power_on(&mut self) {
-        self.kubelet = Some(Kubelet::start(self.place.dir().to_owned(), self.namespace));
+        self.kubelet = Some(Kubelet::start(self.backup.dir().to_owned(), self.namespace));
     }
 
-    /// Kills the kubelet and etcd. With several hosts, this one also becomes unreachable.
+    /// Kills the kubelet and etcd. In a test with several hosts, this also disconnects the host.
     pub(super) fn power_off(&mut self) {
         self.disconnect();
         self.kubelet = None;
@@ -191,17 +213,17 @@ impl Host {
     }
 
     pub(super) fn log(&self) -> String {
-        fs::read_to_string(self.place.path("etcd.log")).unwrap_or_default()
+        fs::read_to_string(self.backup.path("etcd.log")).unwrap_or_default()
     }
 
-    pub(super) fn ctl_with(&self, words: &[&str], input: &[u8]) -> Said {
+    pub(super) fn ctl_with_input(&self, args: &[&str], input: &[u8]) -> Said {
         let endpoint = format!("--endpoints={}", self.endpoint);
-        let mut etcdctl = inside(self.namespace, command(newest().tool("etcdctl")));
-        finish(etcdctl.arg(endpoint).args(words), input)
+        let mut etcdctl = wrap_in_namespace(self.namespace, command(newest().tool("etcdctl")));
+        finish(etcdctl.arg(endpoint).args(args), input)
     }
 
-    pub(super) fn ctl(&self, words: &[&str]) -> Said {
-        self.ctl_with(words, &[])
+    pub(super) fn ctl(&self, args: &[&str]) -> Said {
+        self.ctl_with_input(args, &[])
     }
 
     /// Sets the key that [`Host::value`] reads.
@@ -218,18 +240,22 @@ impl Host {
     }
 
     /// Waits until etcd has flushed its last write to the database.
-    pub(super) fn flush(&self) {
+    pub(super) fn wait_for_flush(&self) {
         let revision = self.revision();
-        let on_disk = || etcdr_operations::recover::revision_of(&self.database());
-        until("etcd flushes", || on_disk().is_some_and(|at| at.0 >= revision), || self.log());
+        let stored_revision = || etcdr_operations::recover::revision_of(&self.database());
+        until(
+            "etcd flushes",
+            || stored_revision().is_some_and(|stored| stored.0 >= revision),
+            || self.log(),
+        );
     }
 
     /// Raises a CORRUPT alarm for this member through etcd's JSON gateway, as a hash check would.
     pub(super) fn raise_corrupt_alarm(&self) {
         let header = self.ctl(&["get", "a", "-w", "json"]).json()["header"].take();
         let body = json!({"action": 1, "alarm": 2, "memberID": header["member_id"].to_string()});
-        let (body, address) =
-            (body.to_string(), self.endpoint["http://".len()..].replace(':', "/"));
+        let body = body.to_string();
+        let address = self.endpoint["http://".len()..].replace(':', "/");
         let request = format!(
             "POST /v3/maintenance/alarm HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
@@ -237,7 +263,7 @@ impl Host {
 
         let mut bash = command("bash");
         bash.args(["-c", &format!("exec 3<>/dev/tcp/{address}; cat >&3; cat <&3")]);
-        let reply = finish(&mut inside(self.namespace, bash), request.as_bytes()).ok();
+        let reply = finish(&mut wrap_in_namespace(self.namespace, bash), request.as_bytes()).ok();
         assert!(reply.stdout_text().contains("CORRUPT"), "{reply:?}");
     }
 
@@ -245,33 +271,35 @@ impl Host {
         self.namespace.iter().for_each(|namespace| namespace.set_connected(false));
     }
 
-    pub(super) fn etcdr(&self, words: &[&str]) -> Command {
-        inside(self.namespace, self.place.command(words))
+    pub(super) fn etcdr(&self, args: &[&str]) -> Command {
+        wrap_in_namespace(self.namespace, self.backup.command(args))
     }
 
     pub(super) fn save(&self) -> String {
         finish(&mut self.etcdr(&["snapshot", "save"]), &[]).ok().stdout_text().trim().to_owned()
     }
 
-    pub(super) fn recover(&self, words: &[&str]) -> Command {
-        let manifests = self.place.path("kubernetes/manifests");
-        self.etcdr(&[&["recover", "--manifests", &manifests], words].concat())
+    /// Builds an `etcdr recover` command that uses this host's manifest directory.
+    pub(super) fn recover(&self, args: &[&str]) -> Command {
+        let manifests = self.backup.path("kubernetes/manifests");
+        self.etcdr(&[&["recover", "--manifests", &manifests], args].concat())
     }
 
-    pub(super) fn run(&self, words: &[&str]) -> Said {
-        finish(&mut self.recover(words), &[])
+    /// Runs `etcdr recover` to completion.
+    pub(super) fn run(&self, args: &[&str]) -> Said {
+        finish(&mut self.recover(args), &[])
     }
 
     /// Runs `recover`, checks its exit code, and returns its report.
     #[track_caller]
-    pub(super) fn report(&self, words: &[&str], code: i32) -> Value {
-        let report = self.run(&[words, &["--output", "json"]].concat()).ends_with(code).json();
+    pub(super) fn report(&self, args: &[&str], code: i32) -> Value {
+        let report = self.run(&[args, &["--output", "json"]].concat()).ends_with(code).json();
         assert_valid(&report);
         report
     }
 
     /// Waits until the diagnosis is `situation`, and returns that report.
-    pub(super) fn diagnosed(&self, situation: &str) -> Value {
+    pub(super) fn wait_for_diagnosis(&self, situation: &str) -> Value {
         let mut report = Value::Null;
         let is_diagnosed = || {
             report = self.run(&["--output", "json"]).json();
@@ -281,28 +309,29 @@ impl Host {
         report
     }
 
-    /// Returns a shell that runs the command for this host in a report from `asked`.
-    pub(super) fn typed(&self, report: &Value, asked: &Self) -> Command {
+    /// Builds a shell command that runs the instruction for this host from a report that `reporter`
+    /// printed.
+    pub(super) fn suggested_command(&self, report: &Value, reporter: &Self) -> Command {
         let instructions = report["instructions"].as_array().unwrap().iter();
-        let own = instructions.filter(|step| step["host"] == *self.name);
-        let commands = own.flat_map(|step| step["commands"].as_array().unwrap());
+        let own_steps = instructions.filter(|step| step["host"] == *self.name);
+        let commands = own_steps.flat_map(|step| step["commands"].as_array().unwrap());
         let commands: Vec<_> = commands.map(|command| command.as_str().unwrap()).collect();
         assert_eq!(commands.len(), 1, "one command for {}: {report:#}", self.name);
 
-        // Real hosts have the same paths.
-        let script = commands[0].replace(&asked.place.path(""), &self.place.path(""));
-        let shell = wrapped(&self.place.command(&[]), &["sh", "-c", &format!("exec {script}")]);
-        inside(self.namespace, shell)
+        // Real hosts all use the same paths, but each test host has its own directory.
+        let script = commands[0].replace(&reporter.backup.path(""), &self.backup.path(""));
+        let shell = wrapped(&self.backup.command(&[]), &["sh", "-c", &format!("exec {script}")]);
+        wrap_in_namespace(self.namespace, shell)
     }
 
-    /// Runs the one command that this host's own report prints.
-    pub(super) fn follow(&self, report: &Value) -> Said {
-        finish(&mut self.typed(report, self), &[])
+    /// Runs the single command that this host's own report suggests.
+    pub(super) fn run_suggested_command(&self, report: &Value) -> Said {
+        finish(&mut self.suggested_command(report, self), &[])
     }
 
-    /// Kills the command as soon as it has reported a step.
-    pub(super) fn kill_after(&self, step: &str, words: &[&str]) {
-        let mut child = self.recover(words).stderr(Stdio::piped()).spawn().unwrap();
+    /// Runs `etcdr recover`, and kills it as soon as it reports `step`.
+    pub(super) fn kill_after_step(&self, step: &str, args: &[&str]) {
+        let mut child = self.recover(args).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
         let reached = lines.any(|line| line.unwrap().contains(&format!(" s  {step}")));
         drop(child.kill());
@@ -314,10 +343,11 @@ impl Host {
         until("etcd serves", || self.ctl(&["get", "a"]).code == 0, || self.log());
     }
 
-    /// The kubelet restarts etcd, which bootstraps an empty cluster.
+    /// Moves the data directory away and kills etcd. The kubelet then restarts etcd, which
+    /// bootstraps an empty cluster.
     pub(super) fn lose_data(&self) {
-        let data_dir = self.place.path("etcd");
-        fs::rename(&data_dir, self.place.path(&format!("lost{}", free_port()))).unwrap();
+        let data_dir = self.backup.path("etcd");
+        fs::rename(&data_dir, self.backup.path(&format!("lost{}", free_port()))).unwrap();
 
         let flag = format!("--data-dir={data_dir}");
         for process in fs::read_dir("/proc").unwrap().flatten() {
@@ -331,10 +361,11 @@ impl Host {
         until("etcd is empty", is_empty, || self.log());
     }
 
-    /// Zeroes the pages that hold `marker`. The database still opens.
+    /// Zeroes the database pages that contain `marker`. The database can still be opened.
     pub(super) fn corrupt_pages_with(&self, marker: &str) {
         let mut bytes = fs::read(self.database()).unwrap();
-        let has_marker = |page: &[u8]| page.windows(marker.len()).any(|w| w == marker.as_bytes());
+        let has_marker =
+            |page: &[u8]| page.windows(marker.len()).any(|window| window == marker.as_bytes());
         let pages: Vec<_> = bytes.chunks_mut(4096).filter(|page| has_marker(page)).collect();
         assert!(!pages.is_empty());
         pages.into_iter().for_each(|page| page.fill(0));

@@ -1,4 +1,4 @@
-//! What is refused before anything is stopped.
+//! Preflight checks, which reject a recovery before anything is stopped.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use super::host::Host;
 use crate::undelete::SEALED;
 
 #[test]
-fn what_cannot_be_recovered_is_reported_and_left_alone() {
+fn failed_preflight_is_reported_and_changes_nothing() {
     isolated(|| {
         let host = Host::new();
         host.put("one");
@@ -22,7 +22,7 @@ fn what_cannot_be_recovered_is_reported_and_left_alone() {
         host.save();
         let manifests = host.manifest().with_file_name("");
         let original = fs::read_to_string(host.manifest()).unwrap();
-        let rows = [
+        let cases = [
             ("etcd.yaml.bak", original.clone(), "etcd.yaml.bak"),
             (
                 "kube-apiserver.yaml",
@@ -31,7 +31,7 @@ fn what_cannot_be_recovered_is_reported_and_left_alone() {
             ),
             ("kube-apiserver.yaml", "{".into(), wording("recover.invalid-manifest")),
         ];
-        for (name, text, reason) in rows {
+        for (name, text, reason) in cases {
             fs::write(manifests.join(name), text).unwrap();
             for mode in ["--dry-run", "--yes"] {
                 host.run(&["--restore", mode]).ends_with(21).saying(reason);
@@ -49,57 +49,59 @@ fn printed_commands_keep_the_flags_of_the_request() {
     isolated(|| {
         let host = Host::new();
         host.save();
-        let shown = host.run(&["--restore", "--cluster", "default"]).ok().stdout_text();
-        let manifests = host.place.path("kubernetes/manifests");
-        let offered = format!("--restore --yes --cluster default --manifests {manifests}");
-        assert!(shown.contains(&offered), "{shown}");
+        let text = host.run(&["--restore", "--cluster", "default"]).ok().stdout_text();
+        let manifests = host.backup.path("kubernetes/manifests");
+        let suggested_flags = format!("--restore --yes --cluster default --manifests {manifests}");
+        assert!(text.contains(&suggested_flags), "{text}");
     });
 }
 
 #[test]
-fn a_dry_run_judges_encryption_keys_by_their_secrets() {
+fn dry_run_checks_encryption_keys_by_their_secret_values() {
     isolated(|| {
         let host = Host::new();
         let secret = "/registry/secrets/default/db";
-        // An older version under a key that was rotated out does not count.
+        // An old version of the Secret, encrypted with a retired key, is ignored.
         host.ctl(&["put", secret, "k8s:enc:aescbc:v1:retired:xxxxxxxxxxxxxxxx"]).ok();
-        host.ctl_with(&["put", secret], SEALED).ok();
+        host.ctl_with_input(&["put", secret], SEALED).ok();
         host.save();
 
-        let config = host.place.path("encryption.yaml");
+        let config = host.backup.path("encryption.yaml");
         let api_server = format!(
             "spec:
               containers:
               - command: [kube-apiserver, --encryption-provider-config, /keys/encryption.yaml]
                 volumeMounts: [{{name: keys, mountPath: /keys}}]
               volumes: [{{name: keys, hostPath: {{path: {}}}}}]",
-            host.place.path("")
+            host.backup.path("")
         );
         fs::write(host.manifest().with_file_name("kube-apiserver.yaml"), api_server).unwrap();
 
-        let (right, wrong) = ("MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA==");
+        let correct_secret = "MDEyMzQ1Njc4OWFiY2RlZg==";
+        let wrong_secret = "ZmVkY2JhOTg3NjU0MzIxMA==";
         let yaml = |name: &str, secret: &str| {
             format!(
                 "resources:\n- resources: [secrets]\n  providers:\n  - aescbc:\n      keys:\n      \
                  - name: {name}\n        secret: {secret}\n"
             )
         };
-        let key = serde_json::json!({"aescbc": {"keys": [{"name": "old", "secret": right}]}});
+        let key =
+            serde_json::json!({"aescbc": {"keys": [{"name": "old", "secret": correct_secret}]}});
         let json =
             serde_json::json!({"resources": [{"resources": ["secrets"], "providers": [key]}]});
-        let rows = [
-            (yaml("old", right), 3),
-            (yaml("old # since May", right), 3),
+        let cases = [
+            (yaml("old", correct_secret), 3),
+            (yaml("old # since May", correct_secret), 3),
             (json.to_string(), 3),
-            (yaml("old", wrong), 12),
-            (yaml("new", right), 12),
+            (yaml("old", wrong_secret), 12),
+            (yaml("new", correct_secret), 12),
         ];
-        for (text, code) in rows {
+        for (text, code) in cases {
             fs::write(&config, &text).unwrap();
             assert_eq!(host.run(&["--dry-run"]).code, code, "{text}");
         }
 
-        // Without a passing preflight, no command is printed.
+        // While the preflight fails, no command is suggested.
         let preview = host.report(&["--restore"], 3);
         assert_eq!(preview["instructions"], serde_json::json!([]));
         host.run(&["--restore", "--yes"]).ends_with(12).saying("aescbc:v1 old");

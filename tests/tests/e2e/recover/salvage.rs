@@ -7,7 +7,7 @@ use etcdr_tests::wording::wording;
 
 use super::host::Host;
 
-/// Writes "two" after the given backup, cuts the power, and zeroes the database.
+/// Writes the value "two", powers the host off, zeroes its database, and powers it on again.
 fn lose_database(host: &mut Host) {
     host.put("two");
     host.power_off();
@@ -17,22 +17,22 @@ fn lose_database(host: &mut Host) {
 }
 
 #[test]
-fn a_zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
+fn zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
     isolated(|| {
         let mut host = Host::new();
         host.put("one");
         let id = host.save();
         lose_database(&mut host);
 
-        let preview = host.diagnosed("quorum_lost");
+        let preview = host.wait_for_diagnosis("quorum_lost");
         assert_eq!(preview["source"]["revision"], 3);
         assert!(preview["found"].to_string().contains(&id), "{preview:#}");
 
-        host.kill_after(
+        host.kill_after_step(
             wording("recover.step-stopped"),
-            &["--from", &host.place.path("etcd"), "--yes"],
+            &["--from", &host.backup.path("etcd"), "--yes"],
         );
-        host.follow(&preview).ok();
+        host.run_suggested_command(&preview).ok();
         assert_eq!(host.value(), "two");
     });
 }
@@ -41,12 +41,12 @@ fn a_zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
 fn without_a_repository_the_wal_alone_is_only_used_on_request() {
     isolated(|| {
         let mut host = Host::new();
-        host.place.unset("ETCDR_REPOSITORY");
+        host.backup.unset("ETCDR_REPOSITORY");
         host.put("one");
         lose_database(&mut host);
 
         let refused = host.report(&["--yes"], 3);
-        let data_dir = host.place.path("etcd");
+        let data_dir = host.backup.path("etcd");
         assert!(refused["instead"]["command"].as_str().unwrap().contains(&data_dir), "{refused:#}");
 
         let recovered = host.report(&["--from", &data_dir, "--yes"], 3);

@@ -11,25 +11,26 @@ use serde_json::Value;
 
 use super::host::Host;
 
-/// Runs a test on three hosts whose key has the value "one", which is in a snapshot.
+/// Runs a test on three hosts. The test also receives the ID of a snapshot in which the key has the
+/// value "one".
 fn on_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
     isolated(|| {
         let log = tempfile::NamedTempFile::new().unwrap();
         let Some(network) = Bridge::new(3, log.path()) else { return };
-        let mut hosts = Host::several(&network);
+        let mut hosts = Host::start_on_bridge(&network);
         hosts[0].put("one");
         let id = hosts[0].save();
         test(&mut hosts, &id);
     });
 }
 
-/// Types the one command per host that the first host has printed.
-fn follow_on_all(hosts: &[Host], report: &Value) {
+/// Runs on each host the command that the first host's report suggests for it.
+fn run_suggested_commands_on_all(hosts: &[Host], report: &Value) {
     let mut joins: Vec<_> = hosts[1..]
         .iter()
         .map(|host| {
-            let log = host.place.dir().join("join.log");
-            Running::start(&mut host.typed(report, &hosts[0]), &log)
+            let log = host.backup.dir().join("join.log");
+            Running::start(&mut host.suggested_command(report, &hosts[0]), &log)
         })
         .collect();
     for join in &joins {
@@ -40,14 +41,14 @@ fn follow_on_all(hosts: &[Host], report: &Value) {
         );
     }
 
-    let restored = hosts[0].follow(report);
+    let restored = hosts[0].run_suggested_command(report);
     assert!(matches!(restored.code, 0 | 3), "{restored:?}");
     for join in &mut joins {
         assert_eq!(join.wait(), 0, "{}", join.log());
     }
 }
 
-/// Checks that all hosts are voting members of one cluster with the same data.
+/// Asserts that all hosts are voting members of one cluster and have the same data.
 fn assert_one_cluster(hosts: &[Host], value: &str) {
     let members = hosts[0].ctl(&["member", "list"]).ok().stdout_text();
     let voters = members.lines().filter(|line| line.contains("started") && line.ends_with("false"));
@@ -65,32 +66,32 @@ fn assert_one_cluster(hosts: &[Host], value: &str) {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_rollback_and_its_undo_take_one_command_per_host() {
+fn rollback_and_undo_each_take_one_command_per_host() {
     on_three_hosts(|hosts, id| {
         hosts[0].put("two");
         let preview = hosts[0].report(&["--to", id, "--restore"], 0);
         hosts[0]
-            .follow(&preview)
+            .run_suggested_command(&preview)
             .ends_with(21)
             .saying(&wording_with("recover.still-running", &[&"cp1, cp2"]));
 
-        follow_on_all(hosts, &preview);
+        run_suggested_commands_on_all(hosts, &preview);
         assert_one_cluster(hosts, "one");
-        // Repeating a join that has finished stops nothing.
-        finish(&mut hosts[1].typed(&preview, &hosts[0]), &[]).ok();
+        // Repeating a completed join does not stop the member.
+        finish(&mut hosts[1].suggested_command(&preview, &hosts[0]), &[]).ok();
         assert_eq!(hosts[1].value(), "one");
 
-        follow_on_all(hosts, &hosts[0].report(&["--undo"], 0));
+        run_suggested_commands_on_all(hosts, &hosts[0].report(&["--undo"], 0));
         assert_one_cluster(hosts, "two");
     });
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
+fn survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
     on_three_hosts(|hosts, _| {
         hosts[0].put("two");
-        hosts[0].flush();
+        hosts[0].wait_for_flush();
         hosts.iter_mut().for_each(Host::power_off);
         hosts[0].reconnect();
         hosts[0].power_on();
@@ -99,14 +100,14 @@ fn a_survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
             .run(&["--yes"])
             .ends_with(21)
             .saying(&wording_with("recover.stop-unconfirmed", &[&"cp1, cp2"]));
-        let preview = hosts[0].diagnosed("quorum_lost");
+        let preview = hosts[0].wait_for_diagnosis("quorum_lost");
         hosts[0]
-            .follow(&preview)
+            .run_suggested_command(&preview)
             .ends_with(3)
             .saying(&wording_with("recover.fence-host", &[&"cp2"]));
         assert_eq!(hosts[0].value(), "two");
 
-        // The two come back, regain their quorum, and take a write.
+        // The other two hosts return, regain quorum in the old cluster, and accept a write.
         for host in &mut hosts[1..] {
             host.reconnect();
             host.power_on();
@@ -121,74 +122,72 @@ fn a_survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
         hosts[1].run(&["--join", &url, "--yes"]).ends_with(21).saying("--rollback");
         assert_eq!(hosts[1].value(), "stale");
 
-        let from_restored_side = hosts[0].diagnosed("stale_peers");
-        hosts[1].follow(&hosts[1].diagnosed("replaced")).ok();
-        finish(&mut hosts[2].typed(&from_restored_side, &hosts[0]), &[]).ok();
+        let from_restored_side = hosts[0].wait_for_diagnosis("stale_peers");
+        hosts[1].run_suggested_command(&hosts[1].wait_for_diagnosis("replaced")).ok();
+        finish(&mut hosts[2].suggested_command(&from_restored_side, &hosts[0]), &[]).ok();
         assert_one_cluster(hosts, "two");
 
-        // Both clusters have saved under one name, which must not block the next recovery.
-        let rehearsal = hosts[0].report(&["--dry-run"], 3);
-        assert!(rehearsal["source"]["revision"].as_i64() > Some(1_000_000_000), "{rehearsal:#}");
+        // Both clusters have saved under the same cluster name, which must not block the next
+        // recovery.
+        let dry_run = hosts[0].report(&["--dry-run"], 3);
+        assert!(dry_run["source"]["revision"].as_i64() > Some(1_000_000_000), "{dry_run:#}");
     });
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_lost_member_rejoins_wherever_the_command_was_killed() {
+fn lost_member_rejoins_after_the_command_is_killed_at_any_step() {
     on_three_hosts(|hosts, _| {
         let url = hosts[0].endpoint.clone();
-        let words = ["--join", &url, "--yes"];
-        assert_eq!(hosts[2].report(&words, 3)["situation"], "healthy");
+        let args = ["--join", &url, "--yes"];
+        assert_eq!(hosts[2].report(&args, 3)["situation"], "healthy");
 
         hosts[2].kubelet = None;
         fs::write(hosts[2].database(), "not a database").unwrap();
         hosts[2].power_on();
-        assert_eq!(hosts[0].diagnosed("peer_down")["instructions"][0]["host"], "cp2");
-        assert_eq!(hosts[2].diagnosed("member_lost")["situation"], "member_lost");
+        assert_eq!(hosts[0].wait_for_diagnosis("peer_down")["instructions"][0]["host"], "cp2");
+        assert_eq!(hosts[2].wait_for_diagnosis("member_lost")["situation"], "member_lost");
         hosts[2]
             .run(&["--join", "http://127.0.0.1:1", "--yes"])
             .ends_with(1)
             .saying(wording("recover.cannot-join"));
 
         for step in [wording("recover.step-stopped"), wording("recover.step-found-cluster")] {
-            hosts[2].kill_after(step, &words);
+            hosts[2].kill_after_step(step, &args);
             assert_eq!(hosts[1].value(), "one");
         }
-        hosts[2].run(&words).ok();
+        hosts[2].run(&args).ok();
         assert_one_cluster(hosts, "one");
     });
 }
 
-/// The hosts are stopped first, and join after the restore.
+/// The other hosts are stopped before the restore, and join after it.
 #[test]
 #[ignore = "extended: slow"]
-fn only_a_recent_declaration_counts_and_a_host_that_was_only_cut_off_blocks_the_restore() {
+fn restore_is_blocked_by_an_old_stop_declaration_or_a_reconnected_host() {
     on_three_hosts(|hosts, _| {
         let stopped = hosts[1].report(&["--stop", "--yes"], 0);
         assert!(!stopped["next"].to_string().contains("--others-stopped"), "{stopped:#}");
         hosts[2].power_off();
-        let words = ["--restore", "--give-up", "cp2", "--yes"];
+        let args = ["--restore", "--give-up", "cp2", "--yes"];
 
-        let key = hosts[0].place.objects().into_iter().find(|key| key.contains("/lost/")).unwrap();
-        let file = hosts[0].place.object(&key);
+        let key = hosts[0].backup.objects().into_iter().find(|key| key.contains("/lost/")).unwrap();
+        let file = hosts[0].backup.object(&key);
         let mut declaration: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         declaration["declared_at"] = "2020-01-01T00:00:00Z".into();
         fs::write(&file, declaration.to_string()).unwrap();
         hosts[0]
-            .run(&words)
+            .run(&args)
             .ends_with(21)
             .saying(&wording_with("recover.stop-unconfirmed", &[&"cp1"]));
         hosts[1].run(&["--stop", "--yes"]).ok();
 
-        hosts[0].kill_after(wording("recover.step-stopped"), &words);
+        hosts[0].kill_after_step(wording("recover.step-stopped"), &args);
         hosts[2].reconnect();
         hosts[2].power_on();
         let state = || hosts[0].run(&["--output", "json"]).json()["members"][2]["state"].take();
         until("cp2 is back", || state() == "not_ready", || state().to_string());
-        hosts[0]
-            .run(&words)
-            .ends_with(21)
-            .saying(&wording_with("recover.still-running", &[&"cp2"]));
+        hosts[0].run(&args).ends_with(21).saying(&wording_with("recover.still-running", &[&"cp2"]));
         hosts[2].run(&["--stop", "--yes"]).ok();
 
         let restored = hosts[0].report(&["--yes"], 3);
@@ -197,41 +196,42 @@ fn only_a_recent_declaration_counts_and_a_host_that_was_only_cut_off_blocks_the_
             .ends_with(21)
             .saying(wording("recover.undo-after-restore"));
         for host in &hosts[1..] {
-            finish(&mut host.typed(&restored, &hosts[0]), &[]).ok();
+            finish(&mut host.suggested_command(&restored, &hosts[0]), &[]).ok();
         }
         assert_one_cluster(hosts, "one");
     });
 }
 
-/// The first host's manifest does not name the others, as on the host that ran `kubeadm init`.
+/// The first host's manifest does not list the other members, as on a host that ran `kubeadm init`.
 #[test]
 #[ignore = "extended: slow"]
 fn without_a_repository_a_zeroed_member_finds_its_peers_in_the_wal_and_rejoins() {
     on_three_hosts(|hosts, _| {
         let host = &mut hosts[0];
-        host.place.unset("ETCDR_REPOSITORY");
+        host.backup.unset("ETCDR_REPOSITORY");
         host.kubelet = None;
         fs::write(host.database(), [0; 32768]).unwrap();
+
         let manifest = fs::read_to_string(host.manifest()).unwrap();
         let (start, others) = manifest.split_once(",cp1=").unwrap();
         let rest = others.split_once('\n').unwrap().1;
         fs::write(host.manifest(), format!("{start}\n{rest}")).unwrap();
         host.power_on();
 
-        host.follow(&host.diagnosed("member_lost")).ends_with(3);
+        host.run_suggested_command(&host.wait_for_diagnosis("member_lost")).ends_with(3);
         assert_one_cluster(hosts, "one");
     });
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_member_with_a_corrupt_alarm_is_replaced_and_the_cluster_takes_writes_again() {
+fn member_with_a_corrupt_alarm_is_replaced_and_writes_resume() {
     on_three_hosts(|hosts, _| {
         hosts[2].raise_corrupt_alarm();
         assert_ne!(hosts[0].ctl(&["put", "b", "x"]).code, 0);
 
-        let report = hosts[0].diagnosed("corrupt_alarm");
-        let joined = finish(&mut hosts[2].typed(&report, &hosts[0]), &[]);
+        let report = hosts[0].wait_for_diagnosis("corrupt_alarm");
+        let joined = finish(&mut hosts[2].suggested_command(&report, &hosts[0]), &[]);
         assert!(matches!(joined.code, 0 | 3), "{joined:?}");
         assert_one_cluster(hosts, "one");
     });
@@ -239,18 +239,18 @@ fn a_member_with_a_corrupt_alarm_is_replaced_and_the_cluster_takes_writes_again(
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_host_that_is_cut_off_sees_the_archive_advance_and_does_not_restore() {
+fn partitioned_host_does_not_restore_while_the_change_archive_advances() {
     on_three_hosts(|hosts, _| {
-        let log = hosts[1].place.dir().join("archive.log");
+        let log = hosts[1].backup.dir().join("archive.log");
         let archive = Running::start(&mut hosts[1].etcdr(&["stream", "run"]), &log);
-        let has_segment = || hosts[0].place.objects().iter().any(|key| key.contains(".seg"));
-        let writes = || hosts[1].ctl(&["put", "b", "x"]).code == 0 && has_segment();
-        until("changes are archived", writes, || archive.log());
+        let has_segment = || hosts[0].backup.objects().iter().any(|key| key.contains(".seg"));
+        let write_is_archived = || hosts[1].ctl(&["put", "b", "x"]).code == 0 && has_segment();
+        until("changes are archived", write_is_archived, || archive.log());
         hosts[0].disconnect();
 
-        let words = ["--others-stopped", "--yes", "--output", "json"];
+        let args = ["--others-stopped", "--yes", "--output", "json"];
         let refused = std::thread::scope(|scope| {
-            let recover = scope.spawn(|| hosts[0].run(&words));
+            let recover = scope.spawn(|| hosts[0].run(&args));
             while !recover.is_finished() {
                 hosts[1].ctl(&["put", "b", "x"]);
                 std::thread::sleep(std::time::Duration::from_millis(300));

@@ -1,4 +1,4 @@
-//! Restores of a cluster with one member.
+//! Recoveries of a cluster with one member.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +15,7 @@ use crate::compatibility::{self, WITH_HOST_FILES};
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_host_that_lost_its_data_comes_back_wherever_the_command_was_killed() {
+fn host_that_lost_its_data_recovers_after_the_command_is_killed_at_any_time() {
     isolated(|| {
         let host = Host::new();
         host.put("one");
@@ -33,7 +33,7 @@ fn a_host_that_lost_its_data_comes_back_wherever_the_command_was_killed() {
             drop(killed.kill());
             killed.wait().unwrap();
         }
-        // It may have finished by now.
+        // One of the killed runs may already have completed the recovery.
         if host.ctl(&["get", "a"]).code != 0 || host.value() != "two" {
             host.run(&["--yes"]).ok();
         }
@@ -47,7 +47,7 @@ fn a_host_that_lost_its_data_comes_back_wherever_the_command_was_killed() {
 }
 
 #[test]
-fn a_rollback_and_its_undo_each_take_the_one_printed_command() {
+fn rollback_and_undo_each_take_the_one_suggested_command() {
     isolated(|| {
         let host = Host::new();
         host.put("one");
@@ -56,14 +56,14 @@ fn a_rollback_and_its_undo_each_take_the_one_printed_command() {
         host.ctl(&["put", "/registry/secrets/shop/db", "x"]).ok();
         host.save();
 
-        let shown = host.run(&["--to", &id, "--restore"]).ok().stdout_text();
-        assert!(shown.contains(&wording_with("restore.comparison", &[&1, &0, &1])), "{shown}");
+        let text = host.run(&["--to", &id, "--restore"]).ok().stdout_text();
+        assert!(text.contains(&wording_with("restore.comparison", &[&1, &0, &1])), "{text}");
         let preview = host.report(&["--to", &id, "--restore"], 0);
         assert_eq!(preview["source"]["revisions_given_up"], 2);
         assert_eq!(preview["comparison"]["kinds"].to_string().matches("shop").count(), 1);
 
         let before = host.revision();
-        host.follow(&preview)
+        host.run_suggested_command(&preview)
             .ok()
             .saying(&wording_with("recover.revisions-lost", &[&2]))
             .saying("HashKV");
@@ -71,25 +71,25 @@ fn a_rollback_and_its_undo_each_take_the_one_printed_command() {
         let rolled_back = host.revision();
         assert!(rolled_back > before, "clients would wait forever");
 
-        host.follow(&host.report(&["--undo"], 0)).ok();
+        host.run_suggested_command(&host.report(&["--undo"], 0)).ok();
         assert_eq!(host.value(), "two");
         assert!(host.revision() > rolled_back);
     });
 }
 
 #[test]
-fn a_host_is_recovered_from_the_second_repository_with_a_piped_identity() {
+fn host_is_recovered_from_the_secondary_repository_with_a_piped_identity() {
     isolated(|| {
         let mut host = Host::new();
-        crate::resolver::add_secondary(&mut host.place);
-        host.place.unset("ETCDR_IDENTITY");
+        crate::resolver::add_secondary_repository(&mut host.backup);
+        host.backup.unset("ETCDR_IDENTITY");
         host.put("one");
         host.save();
         host.put("two");
-        host.place.run(&["snapshot", "save", "--repository", "second"]).ok();
+        host.backup.run(&["snapshot", "save", "--repository", "second"]).ok();
         host.put("three");
 
-        let identity = fs::read(host.place.path("keys/identity.txt")).unwrap();
+        let identity = fs::read(host.backup.path("keys/identity.txt")).unwrap();
         let flags = ["--to", "latest", "--restore", "--yes", "--identity", "/dev/stdin"];
         finish(&mut host.recover(&flags), &identity).ok();
         assert_eq!(host.value(), "two");
@@ -98,12 +98,12 @@ fn a_host_is_recovered_from_the_second_repository_with_a_piped_identity() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_recovery_that_was_killed_after_any_step_continues_or_is_undone() {
+fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
     isolated(|| {
         let host = Host::new();
         host.put("one");
         let id = host.save();
-        let words = ["--to", &id, "--restore", "--yes"];
+        let args = ["--to", &id, "--restore", "--yes"];
 
         for step in [
             wording("recover.step-stopped"),
@@ -113,9 +113,9 @@ fn a_recovery_that_was_killed_after_any_step_continues_or_is_undone() {
             for continues in [true, false] {
                 let value = format!("{step} {continues}");
                 host.put(&value);
-                host.kill_after(step, &words);
+                host.kill_after_step(step, &args);
                 if continues {
-                    host.run(&words).ok();
+                    host.run(&args).ok();
                     assert_eq!(host.value(), "one");
                 }
                 host.run(&["--undo", "--yes"]).ok();
@@ -127,28 +127,31 @@ fn a_recovery_that_was_killed_after_any_step_continues_or_is_undone() {
 }
 
 #[test]
-fn a_new_machine_gets_its_files_back_and_keeps_those_that_it_has() {
+fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
     isolated(|| {
         let mut host = Host::new();
-        let [directory, authority, kept] = ["kubernetes", "kubernetes/ca.key", "kubernetes/kept"]
-            .map(|name| host.place.path(name));
-        fs::write(&authority, "old").unwrap();
-        fs::write(&kept, "old").unwrap();
-        fs::write(host.place.path("host.yaml"), format!("files: [{directory}]")).unwrap();
-        host.place.set("ETCDR_CONFIG", &host.place.path("host.yaml"));
+        let [directory, ca_key, existing_file] =
+            ["kubernetes", "kubernetes/ca.key", "kubernetes/kept"]
+                .map(|name| host.backup.path(name));
+        fs::write(&ca_key, "old").unwrap();
+        fs::write(&existing_file, "old").unwrap();
+        fs::write(host.backup.path("host.yaml"), format!("files: [{directory}]")).unwrap();
+        host.backup.set("ETCDR_CONFIG", &host.backup.path("host.yaml"));
         host.put("one");
         host.save();
         host.put("two");
 
-        // Only files are lost, and a restore from the backup would lose the last write.
+        // Only the host files are lost. Restoring the snapshot as well would lose the last write.
         host.power_off();
         fs::remove_dir_all(&directory).unwrap();
         host.power_on();
         let refused = host.report(&["--yes"], 3);
         assert_eq!(refused["situation"], "files_lost");
-        host.follow(&refused).ok().saying(&wording_with("recover.step-host-files", &[&3]));
+        host.run_suggested_command(&refused)
+            .ok()
+            .saying(&wording_with("recover.step-host-files", &[&3]));
 
-        // This is the state after a kill that follows the last file.
+        // Simulates a recovery that was killed right after it restored the last file.
         host.power_off();
         fs::rename(host.manifest(), format!("{directory}/etcdr-recovery/etcd.yaml")).unwrap();
         host.power_on();
@@ -158,33 +161,36 @@ fn a_new_machine_gets_its_files_back_and_keeps_those_that_it_has() {
 
         host.power_off();
         fs::remove_dir_all(&directory).unwrap();
-        fs::remove_dir_all(host.place.path("etcd")).unwrap();
+        fs::remove_dir_all(host.backup.path("etcd")).unwrap();
         host.power_on();
         let plan = host.report(&["--dry-run"], 0)["plan"].to_string();
-        assert!(plan.contains(&authority) && plan.contains("HashKV"), "{plan}");
+        assert!(plan.contains(&ca_key) && plan.contains("HashKV"), "{plan}");
         fs::create_dir(&directory).expect("a dry run creates no directory");
 
-        fs::write(&authority, "new").unwrap();
+        fs::write(&ca_key, "new").unwrap();
         assert_eq!(host.report(&["--yes"], 3)["situation"], "other_authorities");
-        fs::rename(&authority, &kept).unwrap();
+        fs::rename(&ca_key, &existing_file).unwrap();
         host.run(&["--yes"]).ok().saying(&wording_with("recover.step-host-files", &[&2]));
         assert_eq!(host.value(), "one");
-        assert_eq!([authority, kept].map(|file| fs::read_to_string(file).unwrap()), ["old", "new"]);
+        assert_eq!(
+            [ca_key, existing_file].map(|file| fs::read_to_string(file).unwrap()),
+            ["old", "new"]
+        );
     });
 }
 
 #[test]
-fn the_data_directory_is_restored_by_default_if_it_has_more_than_the_backups() {
+fn data_directory_is_the_default_source_if_it_is_newer_than_the_backups() {
     isolated(|| {
         let host = Host::new();
         host.put("one");
         host.save();
         host.put("two");
         host.run(&["--stop", "--yes"]).ok();
-        host.run(&["--from", &host.place.path("keys"), "--yes"]).ends_with(21);
+        host.run(&["--from", &host.backup.path("keys"), "--yes"]).ends_with(21);
 
         let preview = host.report(&[], 0);
-        assert_eq!(preview["source"]["name"], host.place.path("etcd"));
+        assert_eq!(preview["source"]["name"], host.backup.path("etcd"));
         assert_eq!(preview["members"][0]["revision"], 3);
         assert!(preview["members"][0]["raft_index"].as_u64() > Some(3));
 
@@ -195,7 +201,7 @@ fn the_data_directory_is_restored_by_default_if_it_has_more_than_the_backups() {
 }
 
 #[test]
-fn with_a_corrupt_database_and_no_wal_the_backup_is_restored_and_no_copy_is_picked() {
+fn corrupt_database_without_a_wal_is_restored_from_the_snapshot_and_not_from_a_local_copy() {
     isolated(|| {
         let mut host = Host::new();
         host.put("one");
@@ -204,24 +210,27 @@ fn with_a_corrupt_database_and_no_wal_the_backup_is_restored_and_no_copy_is_pick
             let value = format!("value-{number}-{}", "x".repeat(3000));
             host.ctl(&["put", &format!("key{number}"), &value]).ok();
         }
-        host.flush();
+        host.wait_for_flush();
         host.power_off();
 
-        let backup = host.place.path("kubernetes/tmp/kubeadm-backup-etcd-2026-01-01/etcd");
-        fs::create_dir_all(Path::new(&backup).parent().unwrap()).unwrap();
-        run(Path::new("cp"), &["-a", &host.place.path("etcd"), &backup]).ok();
+        let kubeadm_backup = host.backup.path("kubernetes/tmp/kubeadm-backup-etcd-2026-01-01/etcd");
+        fs::create_dir_all(Path::new(&kubeadm_backup).parent().unwrap()).unwrap();
+        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &kubeadm_backup]).ok();
         host.corrupt_pages_with("value-2-");
-        fs::remove_dir_all(host.place.path("etcd/member/wal")).unwrap();
+        fs::remove_dir_all(host.backup.path("etcd/member/wal")).unwrap();
         host.run(&["--stop", "--yes"]).ok();
         host.power_on();
 
-        let preview = host.diagnosed("quorum_lost");
+        let preview = host.wait_for_diagnosis("quorum_lost");
         assert_eq!(preview["source"]["revision"], 2);
         // The database still opens, but its revision must not be reported as usable.
         assert!(etcdr_operations::recover::revision_of(&host.database()).is_some());
         assert!(preview["members"][0]["revision"].is_null(), "{preview:#}");
-        assert!(preview["survivors"][1].as_str().unwrap().starts_with(&backup), "{preview:#}");
-        host.follow(&preview).ok();
+        assert!(
+            preview["survivors"][1].as_str().unwrap().starts_with(&kubeadm_backup),
+            "{preview:#}"
+        );
+        host.run_suggested_command(&preview).ok();
         assert_eq!(host.value(), "one");
     });
 }
@@ -233,27 +242,27 @@ fn success_is_not_reported_if_etcd_starts_on_other_data() {
         host.put("one");
         let id = host.save();
 
-        let mounted = host.place.path("mounted");
-        fs::write(&mounted, host.place.path("other")).unwrap();
-        run(Path::new("cp"), &["-a", &host.place.path("etcd"), &host.place.path("other")]).ok();
-        let words = ["--to", &id, "--restore", "--yes"];
-        host.run(&words).ends_with(1).saying(wording("recover.wrong-data"));
+        let mounted = host.backup.path("mounted");
+        fs::write(&mounted, host.backup.path("other")).unwrap();
+        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &host.backup.path("other")]).ok();
+        let args = ["--to", &id, "--restore", "--yes"];
+        host.run(&args).ends_with(1).saying(wording("recover.wrong-data"));
     });
 }
 
 #[test]
-fn a_nospace_alarm_ends_with_one_command_unless_live_data_fills_the_quota() {
+fn nospace_alarm_is_cleared_by_one_command_unless_live_data_fills_the_quota() {
     isolated(|| {
         let host = Host::with_flags("    - --quota-backend-bytes=2000000\n");
         let value = vec![b'x'; 200_000];
         let fill_and_reclaim = |key: &dyn Fn(usize) -> String| {
-            let is_refused = |number| host.ctl_with(&["put", &key(number)], &value).code != 0;
+            let is_refused = |number| host.ctl_with_input(&["put", &key(number)], &value).code != 0;
             assert!((0..100).any(is_refused));
-            host.follow(&host.diagnosed("no_space"))
+            host.run_suggested_command(&host.wait_for_diagnosis("no_space"))
         };
 
         fill_and_reclaim(&|_| "a".to_owned()).ok();
-        assert_eq!(host.place.ids().len(), 1);
+        assert_eq!(host.backup.ids().len(), 1);
         host.put("one");
 
         // Free pages also count toward the quota, so the first rounds still find space to reclaim.
@@ -266,28 +275,30 @@ fn a_nospace_alarm_ends_with_one_command_unless_live_data_fills_the_quota() {
 }
 
 #[test]
-fn an_unfinished_journal_of_an_earlier_version_is_resumed() {
+fn unfinished_journal_from_an_earlier_version_is_resumed() {
     isolated(|| {
-        let mut place = compatibility::opened(&WITH_HOST_FILES);
-        place.set("ETCDR_SIGNING_KEY", &place.path("written/keys/signing.key"));
-        let mut host = Host::bare(place, "cp1", "http://127.0.0.1:2379");
+        let mut backup = compatibility::opened(&WITH_HOST_FILES);
+        backup.set("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
+        let mut host = Host::without_manifest(backup, "cp1", "http://127.0.0.1:2379");
 
-        let recovery = host.place.dir().join("kubernetes/etcdr-recovery");
-        fs::rename(host.place.path("written/etcdr-recovery"), &recovery).unwrap();
+        let recovery = host.backup.dir().join("kubernetes/etcdr-recovery");
+        fs::rename(host.backup.path("written/etcdr-recovery"), &recovery).unwrap();
 
         // The fixture has no data directory, so its manifest is run once to create one.
-        let parked = recovery.join("etcd.yaml");
-        let pod = fs::read_to_string(&parked).unwrap();
-        fs::write(host.manifest(), pod.replace("/var/lib/etcd", &host.place.path("etcd"))).unwrap();
+        let moved_manifest = recovery.join("etcd.yaml");
+        let pod = fs::read_to_string(&moved_manifest).unwrap();
+        fs::write(host.manifest(), pod.replace("/var/lib/etcd", &host.backup.path("etcd")))
+            .unwrap();
         host.power_on();
         host.wait_for_etcd();
         host.put("to be replaced");
-        fs::rename(host.manifest(), parked).unwrap();
+        fs::rename(host.manifest(), moved_manifest).unwrap();
 
-        let shown = host.run(&[]);
-        assert!(shown.stdout_text().contains("2026-12-26 01:27:56"), "{shown:?}");
+        let text = host.run(&[]);
+        assert!(text.stdout_text().contains("2026-12-26 01:27:56"), "{text:?}");
         host.run(&["--yes"]).ok();
-        // Only the journal names revision 22. The newest backup has the value "spooled".
+        // The value "two" is at revision 22, which only the journal selects. The newest backup has
+        // the value "spooled".
         assert_eq!(host.value(), "two");
     });
 }

@@ -1,4 +1,4 @@
-//! Keys that come from a pipe, and data that the right key cannot decrypt.
+//! Keys that are read from a pipe, and snapshot data that its listed recipient cannot decrypt.
 
 use std::fs;
 
@@ -7,18 +7,18 @@ use etcdr_tests::process::finish;
 use etcdr_tests::source::Source;
 use etcdr_tests::versions;
 
-fn import(place: &Backup, flags: &[&str]) -> String {
+fn import_snapshot(backup: &Backup, flags: &[&str]) -> String {
     let file = Source::of(versions::newest()).file.display().to_string();
-    let output = place.run(&[&["snapshot", "import", &file, "--warnings-ok"], flags].concat());
+    let output = backup.run(&[&["snapshot", "import", &file, "--warnings-ok"], flags].concat());
     output.ok().stdout_text().trim().to_owned()
 }
 
 #[test]
-fn a_key_on_a_pipe_works_in_commands_that_need_it_several_times() {
-    let mut place = Backup::new();
-    import(&place, &["--signing-key", "keys/signing.key"]);
-    import(&place, &["--signing-key", "keys/signing.key"]);
-    place.set("ETCDR_PUBLIC_KEY", &place.path("keys/signing.pub"));
+fn piped_key_works_in_commands_that_use_it_several_times() {
+    let mut backup = Backup::new();
+    import_snapshot(&backup, &["--signing-key", "keys/signing.key"]);
+    import_snapshot(&backup, &["--signing-key", "keys/signing.key"]);
+    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
 
     let dry_run = "restore latest~1 --data-dir restored --dry-run";
     let cases = [
@@ -29,9 +29,10 @@ fn a_key_on_a_pipe_works_in_commands_that_need_it_several_times() {
         ("--identity", "identity.txt", "recover --to latest~1 --data-dir none --manifests none"),
     ];
     for (flag, file, command) in cases {
-        let mut process = place.command(&[flag, "/dev/stdin", "--output", "json", "--warnings-ok"]);
+        let mut process =
+            backup.command(&[flag, "/dev/stdin", "--output", "json", "--warnings-ok"]);
         process.args(command.split(' '));
-        let key = fs::read(place.path(&format!("keys/{file}"))).unwrap();
+        let key = fs::read(backup.path(&format!("keys/{file}"))).unwrap();
 
         let report = finish(&mut process, &key).ok().json();
         let compares = command.starts_with("re");
@@ -40,10 +41,10 @@ fn a_key_on_a_pipe_works_in_commands_that_need_it_several_times() {
 }
 
 #[test]
-fn data_that_its_named_recipient_cannot_decrypt_is_corrupt() {
-    let place = Backup::new();
-    let other = Backup::without_repository().recipient();
-    let id = import(&place, &["--recipient", &other]);
+fn data_that_its_listed_recipient_cannot_decrypt_is_corrupt() {
+    let backup = Backup::new();
+    let other_recipient = Backup::without_repository().recipient();
+    let id = import_snapshot(&backup, &["--recipient", &other_recipient]);
     let commands = [
         "verify latest",
         "restore latest --data-dir restored",
@@ -51,16 +52,17 @@ fn data_that_its_named_recipient_cannot_decrypt_is_corrupt() {
         "snapshot export latest exported.db",
         "snapshot get latest /a",
     ];
-    let check = |code| {
+
+    let assert_all_exit_with = |code| {
         for command in commands {
-            place.run(&command.split(' ').collect::<Vec<_>>()).ends_with(code);
+            backup.run(&command.split(' ').collect::<Vec<_>>()).ends_with(code);
         }
     };
-    check(12);
+    assert_all_exit_with(12);
 
-    let path = place.object(&format!("default/manifests/{id}.json"));
+    let path = backup.object(&format!("default/manifests/{id}.json"));
     let manifest = fs::read_to_string(&path).unwrap();
-    assert!(manifest.contains(&other));
-    fs::write(&path, manifest.replace(&other, &place.recipient())).unwrap();
-    check(20);
+    assert!(manifest.contains(&other_recipient));
+    fs::write(&path, manifest.replace(&other_recipient, &backup.recipient())).unwrap();
+    assert_all_exit_with(20);
 }
