@@ -1,6 +1,8 @@
-//! Two commands of ours at once: what one does on purpose between the listing and the look of the
-//! other is no trouble, and never damage. The first one speaks to an S3 server; when its request
-//! for an object arrives, the second one runs to its end on the directory of the bucket.
+//! Two etcdr commands that run concurrently. If one command changes the repository between the
+//! other's listing and its reads, the other reports neither a warning nor corruption.
+//!
+//! The first command uses an S3 server. When it requests a chosen object, the server runs the
+//! second command to completion on the bucket's directory before responding.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -15,35 +17,36 @@ use hyper::{Method, StatusCode};
 
 use crate::stream::stored_segments::copy;
 
-/// What runs when the request arrives, once.
+/// A callback that the S3 server runs at most once, when a matching request arrives.
 type Hook = Arc<Mutex<Option<Box<dyn FnOnce() + Send>>>>;
 
-/// A server that runs the hook at the first GET of a key with this part.
-fn server(part: &'static str, hook: &Hook) -> S3 {
+/// Starts an S3 server that runs `hook` on the first GET request whose path contains `path_part`.
+fn start_s3_with_hook(path_part: &'static str, hook: &Hook) -> S3 {
     let hook = Arc::clone(hook);
     let rule = move |method: &Method, path: &str| -> Option<StatusCode> {
         if *method == Method::GET
-            && path.contains(part)
-            && let Some(run) = hook.lock().unwrap().take()
+            && path.contains(path_part)
+            && let Some(callback) = hook.lock().unwrap().take()
         {
-            run();
+            callback();
         }
         None
     };
     S3::start_with(Arc::new(rule), None)
 }
 
-/// One command of ours on a directory, to its end. It must do what it is asked for.
-fn on_directory(root: &Path, config: &str, words: &str) {
-    let mut other = command(etcdr());
-    other.args(words.split(' ')).env("ETCDR_CONFIG", config);
-    other.env("ETCDR_REPOSITORY", format!("file://{}", root.display()));
-    let said = finish(&mut other, &[]);
-    assert_eq!(said.code, 0, "{words}: {said:?}");
+/// Runs an etcdr command line on the repository in the directory `root`, and asserts that it
+/// succeeds.
+fn run_on_directory(root: &Path, config: &str, line: &str) {
+    let mut process = command(etcdr());
+    process.args(line.split(' ')).env("ETCDR_CONFIG", config);
+    process.env("ETCDR_REPOSITORY", format!("file://{}", root.display()));
+    let output = finish(&mut process, &[]);
+    assert_eq!(output.code, 0, "{line}: {output:?}");
 }
 
-/// The first command, and the objects before which the second one runs.
-const FIRST: [(&str, &str); 7] = [
+/// The commands under test, each with the part of an object key at which it is interrupted.
+const INTERRUPTED_COMMANDS: [(&str, &str); 7] = [
     ("audit --level manifest", "/manifests/"),
     ("audit --level object", "/manifests/"),
     ("audit --level object", "/images/"),
@@ -53,7 +56,8 @@ const FIRST: [(&str, &str); 7] = [
     ("verify NEWEST --level object", "/images/"),
 ];
 
-const SECOND: [&str; 7] = [
+/// The commands that run while a command under test is interrupted.
+const CONCURRENT_COMMANDS: [&str; 7] = [
     "prune --keep-last 1",
     "prune --keep-last 1 --grace 1ms",
     "snapshot delete OLDEST --yes",
@@ -65,58 +69,72 @@ const SECOND: [&str; 7] = [
 
 #[test]
 #[ignore = "extended: slow"]
-fn what_another_command_did_meanwhile_is_no_trouble() {
+fn concurrent_changes_by_another_command_cause_no_warnings() {
     let scratch = Backup::without_repository();
     let cluster = Cluster::new(versions::newest(), 1, &scratch.dir().join("live"));
-    for (first, part) in FIRST {
+
+    for (first, path_part) in INTERRUPTED_COMMANDS {
         let hook = Hook::default();
-        let s3 = server(part, &hook);
-        let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-        place.watch(&cluster);
-        let mut ids: Vec<String> = (0..4).map(|_| place.save()).collect();
+        let s3 = start_s3_with_hook(path_part, &hook);
+        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+        backup.watch(&cluster);
+        let mut ids: Vec<String> = (0..4).map(|_| backup.save()).collect();
         ids.sort();
-        let (root, sound) = (s3.bucket().join("etcd"), place.dir().join("sound"));
-        copy(&root, &sound);
-        for second in SECOND {
-            copy(&sound, &root);
-            // What the commands before have seen is not there any more.
-            for known in [".local", ".cache"] {
-                drop(std::fs::remove_dir_all(place.path(known)));
+        let root = s3.bucket().join("etcd");
+        let pristine = backup.dir().join("sound");
+        copy(&root, &pristine);
+
+        for second in CONCURRENT_COMMANDS {
+            copy(&pristine, &root);
+            // Clears the local state and cache, which describe objects from the previous case.
+            for state_dir in [".local", ".cache"] {
+                drop(std::fs::remove_dir_all(backup.path(state_dir)));
             }
-            let fill = |words: &str| {
-                let words = words.replace("OLDEST", &ids[0]).replace("NEWEST", &ids[3]);
-                words.replace("ENDPOINT", cluster.endpoint())
+
+            let expand_placeholders = |line: &str| {
+                let line = line.replace("OLDEST", &ids[0]).replace("NEWEST", &ids[3]);
+                line.replace("ENDPOINT", cluster.endpoint())
             };
-            let (root, words, config) = (root.clone(), fill(second), place.path("none.yaml"));
+            let root = root.clone();
+            let line = expand_placeholders(second);
+            let config = backup.path("none.yaml");
             std::fs::write(&config, "").unwrap();
-            *hook.lock().unwrap() = Some(Box::new(move || on_directory(&root, &config, &words)));
-            let words = fill(first);
-            let said = place.run(&words.split(' ').collect::<Vec<_>>());
+            *hook.lock().unwrap() = Some(Box::new(move || run_on_directory(&root, &config, &line)));
+
+            let line = expand_placeholders(first);
+            let output = backup.run(&line.split(' ').collect::<Vec<_>>());
             assert!(hook.lock().unwrap().is_none(), "{second} did not run inside {first}");
-            // The one snapshot that was asked for may be gone; that is said so.
-            let gone = said.code == 21 && first.starts_with("verify OLDEST");
-            assert!(said.code == 0 || gone, "{first} beside {second}: {said:?}");
-            for word in [
+
+            // The requested snapshot may have been deleted, which `verify` reports with exit code
+            // 21.
+            let was_deleted = output.code == 21 && first.starts_with("verify OLDEST");
+            assert!(output.code == 0 || was_deleted, "{first} beside {second}: {output:?}");
+            for unexpected in [
                 "warning:",
                 wording("verify.not-checked"),
                 wording("verify.damaged"),
                 wording("list.damaged-mark"),
             ] {
-                assert!(!said.stderr.contains(word), "{first} beside {second}: {}", said.stderr);
+                assert!(
+                    !output.stderr.contains(unexpected),
+                    "{first} beside {second}: {}",
+                    output.stderr
+                );
             }
         }
     }
 }
 
 #[test]
-fn what_nobody_of_ours_took_is_still_reported() {
+fn concurrent_deletion_outside_of_etcdr_is_still_reported() {
     let scratch = Backup::without_repository();
     let cluster = Cluster::new(versions::newest(), 1, &scratch.dir().join("live"));
     let hook = Hook::default();
-    let s3 = server("/images/", &hook);
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    place.watch(&cluster);
-    let ids: Vec<String> = (0..3).map(|_| place.save()).collect();
+    let s3 = start_s3_with_hook("/images/", &hook);
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    backup.watch(&cluster);
+    let ids: Vec<String> = (0..3).map(|_| backup.save()).collect();
+
     let manifest = s3.bucket().join(format!("etcd/default/manifests/{}.json", ids[0]));
     let image = s3.bucket().join(format!("etcd/default/images/{}.db.zst.age", ids[0]));
     *hook.lock().unwrap() = Some(Box::new(move || {
@@ -124,6 +142,7 @@ fn what_nobody_of_ours_took_is_still_reported() {
             std::fs::remove_file(file).unwrap();
         }
     }));
-    let said = place.run(&["audit", "--level", "object"]);
-    assert!(matches!(said.code, 3 | 20), "no ledger says that it was on purpose: {said:?}");
+
+    let output = backup.run(&["audit", "--level", "object"]);
+    assert!(matches!(output.code, 3 | 20), "no ledger says that it was on purpose: {output:?}");
 }

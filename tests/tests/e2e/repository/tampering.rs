@@ -1,6 +1,6 @@
-//! Somebody can write anything into the bucket, and has none of our keys: he edits etcdr.json,
-//! replays manifests of other repositories and clusters, forges future ones and huge revisions, and
-//! deletes the newest. Whatever he does is refused or noticed.
+//! An attacker can write to the bucket but has no keys. They edit `etcdr.json`, replay manifests
+//! from other repositories and clusters, forge manifests with future times and huge revisions, and
+//! delete the newest backups. etcdr must reject or report each of these changes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,272 +20,325 @@ use crate::stream::stored_segments::{copy, packed};
 use crate::stream::{archived, archiving, restored, segments};
 use crate::{hash_of, one_member, one_member_cluster, place_with_snapshot, restore, try_restore};
 
-fn root(place: &Backup) -> PathBuf {
-    PathBuf::from(place.repository.trim_start_matches("file://"))
+fn repository_root(backup: &Backup) -> PathBuf {
+    PathBuf::from(backup.repository.trim_start_matches("file://"))
 }
 
-fn edit(path: &Path, change: impl FnOnce(&mut Value)) {
+fn edit_json(path: &Path, change: impl FnOnce(&mut Value)) {
     let mut value: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
     change(&mut value);
     fs::write(path, serde_json::to_vec(&value).unwrap()).unwrap();
 }
 
-/// A command as on another machine, which remembers nothing of the repository.
-fn elsewhere(place: &Backup, name: &str, args: &[&str]) -> Command {
-    let mut command = place.command(args);
-    command.env("HOME", place.path(name));
+/// Builds a command that runs with the home directory `name`, as on a host with its own local
+/// state.
+fn command_on_host(backup: &Backup, name: &str, args: &[&str]) -> Command {
+    let mut command = backup.command(args);
+    command.env("HOME", backup.path(name));
     command
 }
 
-fn said(mut command: Command) -> Said {
+fn run_command(mut command: Command) -> Said {
     finish(&mut command, &[])
 }
 
-/// A second pair of keys: the attacker's.
-fn stranger(place: &Backup) -> String {
-    let dir = place.path("stranger");
-    place.run(&["keygen", "--dir", &dir]).ok();
+/// Generates a key pair for the attacker, and returns its recipient.
+fn attacker_recipient(backup: &Backup) -> String {
+    let dir = backup.path("stranger");
+    backup.run(&["keygen", "--dir", &dir]).ok();
     let text = fs::read_to_string(format!("{dir}/recipient.txt")).unwrap();
     text.lines().find(|line| line.starts_with("age1")).unwrap().trim().to_owned()
 }
 
-/// Whom a snapshot is encrypted to.
-fn recipients(place: &Backup, id: &str) -> Value {
-    let manifest = place.json(&["snapshot", "show", id])["manifest"].clone();
+/// Returns the recipients that a snapshot is encrypted to.
+fn snapshot_recipients(backup: &Backup, id: &str) -> Value {
+    let manifest = backup.json(&["snapshot", "show", id])["manifest"].clone();
     manifest["image"]["codec"]["encryption"]["recipients"].clone()
 }
 
-fn codes(report: &Value) -> Vec<String> {
+/// Returns the codes of the findings in an audit report.
+fn finding_codes(report: &Value) -> Vec<String> {
     report["counts"].as_object().unwrap().keys().cloned().collect()
 }
 
-/// A signed place: snapshots are signed, and the public key is asked for.
-fn sign(place: &mut Backup) {
-    place.set("ETCDR_SIGNING_KEY", &place.path("keys/signing.key"));
-    place.set("ETCDR_PUBLIC_KEY", &place.path("keys/signing.pub"));
+/// Makes all later commands sign new snapshots and require valid signatures.
+fn enable_signing(backup: &mut Backup) {
+    backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
 }
 
 #[test]
-fn a_recipient_that_somebody_adds_gets_nothing_until_it_is_accepted_by_name() {
-    let mut place = Backup::new();
-    let _cluster = one_member_cluster(&mut place);
-    let (own, other) = (place.recipient(), stranger(&place));
-    let info = root(&place).join("etcdr.json");
-    let sound = place.save();
+fn injected_recipient_is_not_used_until_it_is_explicitly_accepted() {
+    let mut backup = Backup::new();
+    let _cluster = one_member_cluster(&mut backup);
+    let own_recipient = backup.recipient();
+    let attacker = attacker_recipient(&backup);
+    let info_path = repository_root(&backup).join("etcdr.json");
+    let first_id = backup.save();
 
-    edit(&info, |value| value["recipients"] = json!([own, other]));
-    let warned =
-        place.run(&["snapshot", "save"]).ends_with(3).saying(wording("repository.recipient-added"));
-    assert!(warned.stderr.contains("etcdr repository accept"), "{}", warned.stderr);
-    let id = warned.stdout_text().trim().to_owned();
-    assert_eq!(recipients(&place, &id), json!([own]), "it goes to the recipients that are known");
-    let shown = place.run(&["repository", "show", "-o", "json"]).ends_with(3).json();
-    assert_valid(&shown);
-    assert_eq!((&shown["anchor"], &shown["used"]), (&json!("pin"), &json!([own])));
-    let report = place.run(&["audit", "-o", "json"]).ends_with(3).json();
-    assert!(codes(&report).contains(&"repository.changed".to_owned()), "{report}");
-    assert!(!codes(&report).iter().any(|code| code.starts_with("image.")), "{report}");
+    edit_json(&info_path, |value| value["recipients"] = json!([own_recipient, attacker]));
+    let output = backup
+        .run(&["snapshot", "save"])
+        .ends_with(3)
+        .saying(wording("repository.recipient-added"));
+    assert!(output.stderr.contains("etcdr repository accept"), "{}", output.stderr);
+    let id = output.stdout_text().trim().to_owned();
+    assert_eq!(
+        snapshot_recipients(&backup, &id),
+        json!([own_recipient]),
+        "it goes to the recipients that are known"
+    );
 
-    // Encrypted never falls to plain.
-    edit(&info, |value| (value["recipients"], value["unencrypted"]) = (json!([]), json!(true)));
-    let warned = place
+    let report = backup.run(&["repository", "show", "-o", "json"]).ends_with(3).json();
+    assert_valid(&report);
+    assert_eq!((&report["anchor"], &report["used"]), (&json!("pin"), &json!([own_recipient])));
+    let report = backup.run(&["audit", "-o", "json"]).ends_with(3).json();
+    assert!(finding_codes(&report).contains(&"repository.changed".to_owned()), "{report}");
+    assert!(!finding_codes(&report).iter().any(|code| code.starts_with("image.")), "{report}");
+
+    // Tampering cannot turn encryption off.
+    edit_json(&info_path, |value| {
+        (value["recipients"], value["unencrypted"]) = (json!([]), json!(true));
+    });
+    let output = backup
         .run(&["snapshot", "save"])
         .ends_with(3)
         .saying(wording("repository.recipient-removed"));
-    assert_eq!(recipients(&place, warned.stdout_text().trim()), json!([own]));
+    assert_eq!(snapshot_recipients(&backup, output.stdout_text().trim()), json!([own_recipient]));
 
-    // What is accepted is what was named, and not what somebody writes meanwhile.
-    edit(&info, |value| {
-        (value["recipients"], value["unencrypted"]) = (json!([own, other]), json!(false));
+    // `accept` applies only to the recipients that it names, not to one that was added in the
+    // meantime.
+    edit_json(&info_path, |value| {
+        (value["recipients"], value["unencrypted"]) =
+            (json!([own_recipient, attacker]), json!(false));
     });
-    place
-        .run(&["repository", "accept", "--recipient", &own])
+    backup
+        .run(&["repository", "accept", "--recipient", &own_recipient])
         .ends_with(1)
         .saying(wording("repository.recipients-not-listed"));
-    place.run(&["snapshot", "save"]).ends_with(3);
-    place.run(&["repository", "accept", "--recipient", &own, "--recipient", &other]).ok();
-    let id = place.save();
-    assert_eq!(recipients(&place, &id), json!([own, other]));
-    let report = place.run(&["audit", "-o", "json"]).ok().json();
+    backup.run(&["snapshot", "save"]).ends_with(3);
+
+    backup
+        .run(&["repository", "accept", "--recipient", &own_recipient, "--recipient", &attacker])
+        .ok();
+    let id = backup.save();
+    assert_eq!(snapshot_recipients(&backup, &id), json!([own_recipient, attacker]));
+    let report = backup.run(&["audit", "-o", "json"]).ok().json();
     assert_eq!(report["counts"].get("image.recipients"), None, "both lists counted: {report}");
 
-    // A machine that remembers nothing goes by the order of things: what changed is named.
-    let audit = said(elsewhere(&place, "auditor", &["audit", "-o", "json"])).ends_with(3).json();
-    let named: Vec<&str> = audit["findings"]
+    // A host without local state compares consecutive snapshots, and reports the one that changed.
+    let audit = run_command(command_on_host(&backup, "auditor", &["audit", "-o", "json"]))
+        .ends_with(3)
+        .json();
+    let locations: Vec<&str> = audit["findings"]
         .as_array()
         .unwrap()
         .iter()
-        .filter(|one| one["code"] == "image.recipients")
-        .map(|one| one["place"].as_str().unwrap())
+        .filter(|finding| finding["code"] == "image.recipients")
+        .map(|finding| finding["place"].as_str().unwrap())
         .collect();
-    assert_eq!(named.len(), 1, "{audit}");
-    assert!(named[0].contains(&id) && !named[0].contains(&sound), "{audit}");
+    assert_eq!(locations.len(), 1, "{audit}");
+    assert!(locations[0].contains(&id) && !locations[0].contains(&first_id), "{audit}");
 }
 
 #[test]
-fn configured_recipients_count_and_a_machine_without_a_folder_says_so() {
-    let (place, _) = place_with_snapshot(newest());
-    let file = place.path("plain.db");
-    place.run(&["snapshot", "export", "latest", &file]).ok();
-    let (own, other) = (place.recipient(), stranger(&place));
-    edit(&root(&place).join("etcdr.json"), |value| value["recipients"] = json!([other]));
+fn configured_recipients_take_precedence_and_missing_local_state_is_reported() {
+    let (backup, _) = place_with_snapshot(newest());
+    let file = backup.path("plain.db");
+    backup.run(&["snapshot", "export", "latest", &file]).ok();
+    let own_recipient = backup.recipient();
+    let attacker = attacker_recipient(&backup);
+    edit_json(&repository_root(&backup).join("etcdr.json"), |value| {
+        value["recipients"] = json!([attacker]);
+    });
     let import = ["snapshot", "import", file.as_str()];
-    let mut homeless = place.command(&import);
-    homeless.env_remove("HOME");
-    // What the newest snapshot says is all that there is to compare with.
-    said(homeless)
+
+    let mut without_home = backup.command(&import);
+    without_home.env_remove("HOME");
+    // Without local state, the recipients can be compared only with those of the newest snapshot.
+    run_command(without_home)
         .ends_with(3)
         .saying(&format!("note: {}", wording("repository.recipients-unverified")))
         .saying(wording("repository.recipients-differ"));
-    let mut configured = place.command(&import);
-    configured.env_remove("HOME").env("ETCDR_RECIPIENT", &own);
-    let quiet = said(configured).ok();
-    assert!(!quiet.stderr.contains("etcdr.json"), "{}", quiet.stderr);
-    assert_eq!(recipients(&place, quiet.stdout_text().trim()), json!([own]));
 
-    // A folder that cannot be written costs the memory and no snapshot.
-    fs::write(place.path("file"), "x").unwrap();
-    let mut broken = place.command(&import);
-    broken.env("XDG_STATE_HOME", place.path("file"));
-    assert!(said(broken).stderr.contains("note: "), "it is said");
-    // The newest snapshot is encrypted as etcdr.json says. A file counts by its own time, and of
-    // two of one second nobody knows which is newer.
+    let mut configured = backup.command(&import);
+    configured.env_remove("HOME").env("ETCDR_RECIPIENT", &own_recipient);
+    let output = run_command(configured).ok();
+    assert!(!output.stderr.contains("etcdr.json"), "{}", output.stderr);
+    assert_eq!(snapshot_recipients(&backup, output.stdout_text().trim()), json!([own_recipient]));
+
+    // An unwritable state directory loses the local state, but does not prevent the import.
+    fs::write(backup.path("file"), "x").unwrap();
+    let mut unwritable_state = backup.command(&import);
+    unwritable_state.env("XDG_STATE_HOME", backup.path("file"));
+    assert!(run_command(unwritable_state).stderr.contains("note: "), "it is said");
+
+    // Imports a newest snapshot whose recipients match etcdr.json. An imported file is dated by its
+    // modification time, which must be in a later second to order it last.
     next_second();
     fs::write(&file, fs::read(&file).unwrap()).unwrap();
-    let mut sound = place.command(&import);
-    sound.env("ETCDR_RECIPIENT", &other);
-    said(sound).ok();
-    // The first use is said, and remembered for its owner only.
-    said(elsewhere(&place, "new", &import)).ok().saying(wording("repository.first-use"));
-    said(elsewhere(&place, "new", &import)).ok();
-    let files = files_under(Path::new(&place.path("new/.local/state/etcdr")));
+    let mut with_new_recipient = backup.command(&import);
+    with_new_recipient.env("ETCDR_RECIPIENT", &attacker);
+    run_command(with_new_recipient).ok();
+
+    // The first use of a repository is reported, and recorded only in that user's local state.
+    run_command(command_on_host(&backup, "new", &import))
+        .ok()
+        .saying(wording("repository.first-use"));
+    run_command(command_on_host(&backup, "new", &import)).ok();
+    let files = files_under(Path::new(&backup.path("new/.local/state/etcdr")));
     assert_eq!(files.len(), 1, "{files:?}");
 }
 
 #[test]
-fn a_signed_list_moves_every_machine_and_an_old_one_none() {
-    let mut place = Backup::without_repository();
-    sign(&mut place);
-    let (own, other) = (place.recipient(), stranger(&place));
-    place.run(&["init", "--recipient", &own]).ok();
-    let (info, signature) =
-        (root(&place).join("etcdr.json"), root(&place).join("etcdr.json.minisig"));
-    let (first, first_signature) = (fs::read(&info).unwrap(), fs::read(&signature).unwrap());
+fn signed_recipient_list_applies_to_every_host_but_a_replayed_one_does_not() {
+    let mut backup = Backup::without_repository();
+    enable_signing(&mut backup);
+    let own_recipient = backup.recipient();
+    let attacker = attacker_recipient(&backup);
+    backup.run(&["init", "--recipient", &own_recipient]).ok();
+    let info_path = repository_root(&backup).join("etcdr.json");
+    let signature = repository_root(&backup).join("etcdr.json.minisig");
+    let first_info = fs::read(&info_path).unwrap();
+    let first_signature = fs::read(&signature).unwrap();
+
     let show = |code: i32| {
-        let shown = place.run(&["repository", "show", "-o", "json"]).ends_with(code).json();
-        (shown["anchor"].as_str().unwrap().to_owned(), shown["used"].clone())
+        let report = backup.run(&["repository", "show", "-o", "json"]).ends_with(code).json();
+        (report["anchor"].as_str().unwrap().to_owned(), report["used"].clone())
     };
-    assert_eq!(show(0), ("signature".to_owned(), json!([own])));
+    assert_eq!(show(0), ("signature".to_owned(), json!([own_recipient])));
 
-    edit(&info, |value| value["recipients"] = json!([own, other]));
-    assert_eq!(show(3), ("pin".to_owned(), json!([own])));
-    // A machine that knows nothing else does not guess.
-    let unknown = elsewhere(&place, "new", &["repository", "show"]);
-    said(unknown).ends_with(12).saying("repository.recipients");
-    // Whoever holds the key does not sign what a stranger wrote either, without having accepted it.
-    place.run(&["repository", "sign"]).ends_with(1).saying(wording("repository.nothing-signed"));
-    place.run(&["repository", "accept", "--recipient", &own, "--recipient", &other]).ends_with(3);
+    edit_json(&info_path, |value| value["recipients"] = json!([own_recipient, attacker]));
+    assert_eq!(show(3), ("pin".to_owned(), json!([own_recipient])));
+
+    // A host without local state does not trust a list with an invalid signature.
+    let on_new_host = command_on_host(&backup, "new", &["repository", "show"]);
+    run_command(on_new_host).ends_with(12).saying("repository.recipients");
+
+    // Even with the signing key, a modified list must be accepted before it can be signed.
+    backup.run(&["repository", "sign"]).ends_with(1).saying(wording("repository.nothing-signed"));
+    backup
+        .run(&["repository", "accept", "--recipient", &own_recipient, "--recipient", &attacker])
+        .ends_with(3);
     next_second();
-    place.run(&["repository", "sign"]).ok();
-    assert_eq!(show(0), ("signature".to_owned(), json!([own, other])));
-    said(elsewhere(&place, "new", &["repository", "show"])).ok();
+    backup.run(&["repository", "sign"]).ok();
+    assert_eq!(show(0), ("signature".to_owned(), json!([own_recipient, attacker])));
+    run_command(command_on_host(&backup, "new", &["repository", "show"])).ok();
 
-    // The first list, with its good signature, put back.
-    fs::write(&info, first).unwrap();
+    // The attacker replays the first list with its valid signature.
+    fs::write(&info_path, first_info).unwrap();
     fs::write(&signature, first_signature).unwrap();
-    assert_eq!(show(3), ("pin".to_owned(), json!([own, other])));
+    assert_eq!(show(3), ("pin".to_owned(), json!([own_recipient, attacker])));
 }
 
 #[test]
-fn manifests_of_another_repository_or_cluster_are_refused_unless_they_were_copied() {
-    let mut place = Backup::new();
-    sign(&mut place);
-    let _cluster = one_member_cluster(&mut place);
-    let own = place.save();
-    let other_url = format!("file://{}", place.path("other"));
-    let recipient = place.recipient();
-    place.run(&["--repository", &other_url, "init", "--recipient", &recipient]).ok();
+fn foreign_manifests_are_rejected_unless_etcdr_copied_them() {
+    let mut backup = Backup::new();
+    enable_signing(&mut backup);
+    let _cluster = one_member_cluster(&mut backup);
+    let own_id = backup.save();
+
+    let other_url = format!("file://{}", backup.path("other"));
+    let recipient = backup.recipient();
+    backup.run(&["--repository", &other_url, "init", "--recipient", &recipient]).ok();
     next_second();
-    let replayed = place.run(&["--repository", &other_url, "snapshot", "save"]).ok();
+    let replayed = backup.run(&["--repository", &other_url, "snapshot", "save"]).ok();
     let replayed = replayed.stdout_text().trim().to_owned();
-    let from = PathBuf::from(place.path("other/default"));
-    for file in files_under(&from).into_iter().filter(|file| file.contains(&replayed)) {
-        fs::copy(from.join(&file), root(&place).join("default").join(&file)).unwrap();
+    let other_dir = PathBuf::from(backup.path("other/default"));
+    for file in files_under(&other_dir).into_iter().filter(|file| file.contains(&replayed)) {
+        fs::copy(other_dir.join(&file), repository_root(&backup).join("default").join(&file))
+            .unwrap();
     }
-    // Its signature is good, and it is newer than all others.
-    place.run(&["verify", &replayed, "--level", "manifest"]).ends_with(20);
-    place
+
+    // The replayed snapshot has a valid signature and is the newest.
+    backup.run(&["verify", &replayed, "--level", "manifest"]).ends_with(20);
+    backup
         .run(&["snapshot", "show", &replayed])
         .ends_with(20)
         .saying(wording("repository.foreign-manifest"));
-    let shown =
-        place.run(&["snapshot", "show", "latest"]).saying(wording("snapshot.untrusted-skipped"));
-    assert!(shown.stdout_text().contains(&own), "{}", shown.stdout_text());
-    let list = place.json(&["snapshot", "list"]);
+    let output =
+        backup.run(&["snapshot", "show", "latest"]).saying(wording("snapshot.untrusted-skipped"));
+    assert!(output.stdout_text().contains(&own_id), "{}", output.stdout_text());
+    let list = backup.json(&["snapshot", "list"]);
     assert_eq!(list["snapshots"].as_array().unwrap().len(), 1, "{list}");
-    let report = place.run(&["audit", "-o", "json"]).ends_with(20).json();
-    assert!(codes(&report).contains(&"manifest.repository".to_owned()), "{report}");
-    place.unset("ETCDR_PUBLIC_KEY");
-    place.run(&["verify", "latest", "--level", "manifest"]).ends_with(20);
-    sign(&mut place);
+    let report = backup.run(&["audit", "-o", "json"]).ends_with(20).json();
+    assert!(finding_codes(&report).contains(&"manifest.repository".to_owned()), "{report}");
 
-    // Under the name of another cluster.
-    let elsewhere = root(&place).join("default2/manifests");
-    fs::create_dir_all(&elsewhere).unwrap();
-    for end in ["json", "json.minisig"] {
-        let name = format!("{own}.{end}");
-        fs::copy(root(&place).join("default/manifests").join(&name), elsewhere.join(name)).unwrap();
+    backup.unset("ETCDR_PUBLIC_KEY");
+    backup.run(&["verify", "latest", "--level", "manifest"]).ends_with(20);
+    enable_signing(&mut backup);
+
+    // The attacker replays a manifest under another cluster name.
+    let other_cluster_dir = repository_root(&backup).join("default2/manifests");
+    fs::create_dir_all(&other_cluster_dir).unwrap();
+    for extension in ["json", "json.minisig"] {
+        let name = format!("{own_id}.{extension}");
+        fs::copy(
+            repository_root(&backup).join("default/manifests").join(&name),
+            other_cluster_dir.join(name),
+        )
+        .unwrap();
     }
-    place.run(&["--cluster", "default2", "verify", &own, "--level", "manifest"]).ends_with(20);
+    backup.run(&["--cluster", "default2", "verify", &own_id, "--level", "manifest"]).ends_with(20);
 }
 
 #[test]
-fn a_repository_that_was_made_anew_is_accepted_by_its_id_and_loses_nothing() {
-    let mut place = Backup::new();
-    let _cluster = one_member_cluster(&mut place);
-    place.save();
-    fs::remove_dir_all(root(&place)).unwrap();
-    let own = place.recipient();
-    said(elsewhere(&place, "admin", &["init", "--recipient", &own])).ok();
+fn recreated_repository_is_accepted_by_its_id_and_loses_no_snapshots() {
+    let mut backup = Backup::new();
+    let _cluster = one_member_cluster(&mut backup);
+    backup.save();
+
+    fs::remove_dir_all(repository_root(&backup)).unwrap();
+    let own_recipient = backup.recipient();
+    run_command(command_on_host(&backup, "admin", &["init", "--recipient", &own_recipient])).ok();
     let info: Value =
-        serde_json::from_slice(&fs::read(root(&place).join("etcdr.json")).unwrap()).unwrap();
+        serde_json::from_slice(&fs::read(repository_root(&backup).join("etcdr.json")).unwrap())
+            .unwrap();
     let id = info["repository_id"].as_str().unwrap();
-    // Saving goes on, under the id that is known.
+
+    // Saves continue, under the repository ID in the local state.
     let saved =
-        place.run(&["snapshot", "save"]).ends_with(3).saying(wording("repository.id-changed"));
+        backup.run(&["snapshot", "save"]).ends_with(3).saying(wording("repository.id-changed"));
     let saved = saved.stdout_text().trim().to_owned();
-    said(elsewhere(&place, "admin", &["verify", &saved, "--level", "manifest"])).ends_with(20);
-    place
-        .run(&["repository", "accept", "--recipient", &own])
+    run_command(command_on_host(&backup, "admin", &["verify", &saved, "--level", "manifest"]))
+        .ends_with(20);
+
+    backup
+        .run(&["repository", "accept", "--recipient", &own_recipient])
         .ends_with(1)
         .saying("--repository-id");
-    let accept = ["repository", "accept", "--recipient", &own, "--repository-id", id];
-    let accepted = place.run(&accept);
+    let accept = ["repository", "accept", "--recipient", &own_recipient, "--repository-id", id];
+    let accepted = backup.run(&accept);
     assert!(
         accepted.code == 0 || accepted.stderr.contains(wording("snapshot.missing")),
         "{}",
         accepted.stderr
     );
-    // For this machine and for all others.
-    place.run(&["snapshot", "show", &saved]).ok();
-    said(elsewhere(&place, "admin", &["verify", &saved, "--level", "manifest"])).ok();
-    // A record of another repository's, copied along, says nothing.
-    let copies = root(&place).join("default/copies");
+
+    // The snapshot is now valid on this host and on all others.
+    backup.run(&["snapshot", "show", &saved]).ok();
+    run_command(command_on_host(&backup, "admin", &["verify", &saved, "--level", "manifest"])).ok();
+
+    // A copy record that belongs to another repository is ignored.
+    let copies = repository_root(&backup).join("default/copies");
     let record = copies.join(&files_under(&copies)[0]);
-    edit(&record, |value| value["repository_id"] = json!("0".repeat(32)));
-    said(elsewhere(&place, "admin", &["verify", &saved, "--level", "manifest"])).ends_with(20);
+    edit_json(&record, |value| value["repository_id"] = json!("0".repeat(32)));
+    run_command(command_on_host(&backup, "admin", &["verify", &saved, "--level", "manifest"]))
+        .ends_with(20);
 }
 
 #[test]
-fn forged_manifests_of_the_future_and_of_huge_revisions_change_nothing() {
-    let mut place = Backup::new();
-    sign(&mut place);
-    let cluster = one_member_cluster(&mut place);
-    let first = place.save();
+fn forged_manifests_with_future_times_or_huge_revisions_have_no_effect() {
+    let mut backup = Backup::new();
+    enable_signing(&mut backup);
+    let cluster = one_member_cluster(&mut backup);
+    let first = backup.save();
     let revision: i64 = first[18..38].parse().unwrap();
-    let manifests = root(&place).join("default/manifests");
+    let manifests = repository_root(&backup).join("default/manifests");
     let text = fs::read_to_string(manifests.join(format!("{first}.json"))).unwrap();
-    // Dated now, dated in the future, of the highest revision there is; and a mere name.
+
+    // The forgeries have a future time, the maximum revision, or both. A fourth is an empty
+    // manifest.
     let forged = [
         format!("20991231T235959Z-r{revision:020}-00000001"),
         format!("{}-r{:020}-00000002", &first[..16], i64::MAX),
@@ -299,170 +352,211 @@ fn forged_manifests_of_the_future_and_of_huge_revisions_change_nothing() {
             .unwrap();
         fs::write(manifests.join(format!("{id}.json.minisig")), "x").unwrap();
     }
-    let bare = format!("{}-r{:020}-00000004", &first[..16], i64::MAX - 1);
-    fs::write(manifests.join(format!("{bare}.json")), "{}").unwrap();
+    let empty_manifest_id = format!("{}-r{:020}-00000004", &first[..16], i64::MAX - 1);
+    fs::write(manifests.join(format!("{empty_manifest_id}.json")), "{}").unwrap();
 
-    let receipt = restore(&place, &["latest"], &one_member(&place), &[]);
-    let to =
+    let receipt = restore(&backup, &["latest"], &one_member(&backup), &[]);
+    let bumped_revision =
         receipt["plan"]["bump"]["to"].as_i64().unwrap_or_else(|| panic!("no bump in {receipt}"));
-    assert!(to < revision + 2_000_000_000, "{receipt}");
+    assert!(bumped_revision < revision + 2_000_000_000, "{receipt}");
     notice(&receipt, "restore.untrusted_revisions");
-    fs::remove_dir_all(place.path("restored")).unwrap();
+    fs::remove_dir_all(backup.path("restored")).unwrap();
 
-    // The chain goes on from what is signed, and a link that is taken out is missed.
+    // The chain continues from the signed manifests, and a removed link is detected.
     next_second();
     cluster.ctl(&["put", "/registry/y", "1"]);
-    let second = place.save();
+    let second = backup.save();
     next_second();
-    let third = place.save();
-    place.run(&["verify", &second, "--level", "manifest"]).ok();
-    let list = place.json(&["snapshot", "list"]);
+    let third = backup.save();
+    backup.run(&["verify", &second, "--level", "manifest"]).ok();
+    let list = backup.json(&["snapshot", "list"]);
     let listed: Vec<_> =
-        list["snapshots"].as_array().unwrap().iter().map(|one| &one["id"]).collect();
+        list["snapshots"].as_array().unwrap().iter().map(|snapshot| &snapshot["id"]).collect();
     assert_eq!(listed, [&json!(third), &json!(second), &json!(first)]);
-    for file in place.objects().into_iter().filter(|file| file.contains(&second)) {
-        fs::remove_file(place.object(&file)).unwrap();
+
+    for file in backup.objects().into_iter().filter(|file| file.contains(&second)) {
+        fs::remove_file(backup.object(&file)).unwrap();
     }
-    place.run(&["verify", &third, "--level", "manifest"]).saying("manifest.chain.broken");
-    let report = place.run(&["audit", "-o", "json"]).json();
-    assert!(codes(&report).contains(&"manifest.chain.broken".to_owned()), "{report}");
+    backup.run(&["verify", &third, "--level", "manifest"]).saying("manifest.chain.broken");
+    let report = backup.run(&["audit", "-o", "json"]).json();
+    assert!(finding_codes(&report).contains(&"manifest.chain.broken".to_owned()), "{report}");
 }
 
 #[test]
-fn without_a_key_a_listed_revision_that_nothing_bears_out_does_not_stop_a_restore() {
-    let (place, id) = place_with_snapshot(newest());
-    let bare = format!("{}-r{:020}-00000004", &id[..16], i64::MAX);
-    fs::write(root(&place).join(format!("default/manifests/{bare}.json")), "{}").unwrap();
-    let said = try_restore(&place, &[&id], &one_member(&place), &[]).ends_with(3);
-    assert!(
-        said.json()["plan"]["bump"]["to"].as_i64().unwrap() < i64::MAX / 4,
+fn unsigned_manifest_with_a_huge_revision_does_not_block_a_restore() {
+    let (backup, id) = place_with_snapshot(newest());
+    let empty_manifest_id = format!("{}-r{:020}-00000004", &id[..16], i64::MAX);
+    fs::write(
+        repository_root(&backup).join(format!("default/manifests/{empty_manifest_id}.json")),
         "{}",
-        said.stdout_text()
+    )
+    .unwrap();
+
+    let output = try_restore(&backup, &[&id], &one_member(&backup), &[]).ends_with(3);
+    assert!(
+        output.json()["plan"]["bump"]["to"].as_i64().unwrap() < i64::MAX / 4,
+        "{}",
+        output.stdout_text()
     );
 }
 
 #[test]
-fn the_newest_snapshot_does_not_vanish_unnoticed() {
-    let mut place = Backup::new();
-    let _cluster = one_member_cluster(&mut place);
-    let first = place.save();
+fn deletion_of_the_newest_snapshot_is_detected() {
+    let mut backup = Backup::new();
+    let _cluster = one_member_cluster(&mut backup);
+    let first = backup.save();
     next_second();
-    let second = place.save();
-    let kept = place.path("kept");
-    let files: Vec<_> = place.objects().into_iter().filter(|file| file.contains(&second)).collect();
-    for (n, file) in files.iter().enumerate() {
-        fs::create_dir_all(&kept).unwrap();
-        fs::copy(place.object(file), Path::new(&kept).join(n.to_string())).unwrap();
-        fs::remove_file(place.object(file)).unwrap();
+    let second = backup.save();
+
+    let stash_dir = backup.path("kept");
+    let files: Vec<_> =
+        backup.objects().into_iter().filter(|file| file.contains(&second)).collect();
+    for (index, file) in files.iter().enumerate() {
+        fs::create_dir_all(&stash_dir).unwrap();
+        fs::copy(backup.object(file), Path::new(&stash_dir).join(index.to_string())).unwrap();
+        fs::remove_file(backup.object(file)).unwrap();
     }
+
     for _ in 0..2 {
-        place
+        backup
             .run(&["verify", "latest", "--level", "manifest"])
             .ends_with(3)
             .saying(wording("snapshot.missing"));
     }
-    let receipt = try_restore(&place, &["latest"], &one_member(&place), &[]).ends_with(3).json();
+    let receipt = try_restore(&backup, &["latest"], &one_member(&backup), &[]).ends_with(3).json();
     assert!(receipt["plan"]["warnings"].to_string().contains(&second), "{receipt}");
-    // Brought back, or accepted: nothing is said any more.
-    for (n, file) in files.iter().enumerate() {
-        fs::copy(Path::new(&kept).join(n.to_string()), place.object(file)).unwrap();
+
+    // The warning stops once the snapshot is put back or its loss is accepted.
+    for (index, file) in files.iter().enumerate() {
+        fs::copy(Path::new(&stash_dir).join(index.to_string()), backup.object(file)).unwrap();
     }
-    place.run(&["verify", "latest", "--level", "manifest"]).ok();
+    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
+
     for file in &files {
-        fs::remove_file(place.object(file)).unwrap();
+        fs::remove_file(backup.object(file)).unwrap();
     }
-    place.run(&["verify", "latest", "--level", "manifest"]).ends_with(3);
-    place.run(&["repository", "accept", "--missing", &first]).ends_with(2);
-    place.run(&["repository", "accept", "--missing", &second]).ok();
-    place.run(&["verify", "latest", "--level", "manifest"]).ok();
-    // Deleted by name, from here.
+    backup.run(&["verify", "latest", "--level", "manifest"]).ends_with(3);
+    backup.run(&["repository", "accept", "--missing", &first]).ends_with(2);
+    backup.run(&["repository", "accept", "--missing", &second]).ok();
+    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
+
+    // A snapshot that this host deletes by name causes no warning.
     next_second();
-    let third = place.save();
-    place.run(&["snapshot", "delete", &third, "--yes", "--force"]).ok();
-    place.run(&["verify", "latest", "--level", "manifest"]).ok();
+    let third = backup.save();
+    backup.run(&["snapshot", "delete", &third, "--yes", "--force"]).ok();
+    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
 }
 
 #[test]
-fn an_agent_goes_on_and_says_what_has_changed_until_it_is_accepted() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
-    let (own, other) = (place.recipient(), stranger(&place));
-    let mut agent = Agent::new(&place, "a", cluster.endpoint(), "@every 2s");
-    agent.config["agent"]["state_dir"] = json!(place.path("state"));
+fn agent_keeps_saving_and_reports_a_changed_repository_until_accepted() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
+    let own_recipient = backup.recipient();
+    let attacker = attacker_recipient(&backup);
+    let mut agent = Agent::new(&backup, "a", cluster.endpoint(), "@every 2s");
+    agent.config["agent"]["state_dir"] = json!(backup.path("state"));
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     agent.says(wording("log.snapshot-saved"));
-    let info = root(&place).join("etcdr.json");
-    edit(&info, |value| value["recipients"] = json!([own, other]));
+
+    let info_path = repository_root(&backup).join("etcdr.json");
+    edit_json(&info_path, |value| value["recipients"] = json!([own_recipient, attacker]));
     agent.says(wording("log.repository-changed"));
-    let saved = agent.said().matches(wording("log.snapshot-saved")).count();
-    let more = || agent.said().matches(wording("log.snapshot-saved")).count() > saved + 1;
-    until("it goes on", more, || agent.said());
-    let newest = place.ids().remove(0);
-    assert_eq!(recipients(&place, &newest), json!([own]));
-    let has = |code: &str| agent.get("/status.json").1.contains(code);
-    assert!(has("repository.changed"), "{}", agent.get("/status.json").1);
+    let saved_count = agent.said().matches(wording("log.snapshot-saved")).count();
+    let keeps_saving =
+        || agent.said().matches(wording("log.snapshot-saved")).count() > saved_count + 1;
+    until("it goes on", keeps_saving, || agent.said());
+    let newest = backup.ids().remove(0);
+    assert_eq!(snapshot_recipients(&backup, &newest), json!([own_recipient]));
+
+    let status_contains = |code: &str| agent.get("/status.json").1.contains(code);
+    assert!(status_contains("repository.changed"), "{}", agent.get("/status.json").1);
     assert!(agent.get("/metrics").1.contains("etcdr_repository_changed 1"));
     assert_eq!(agent.said().matches(wording("log.repository-changed")).count(), 1, "said once");
+
     let file = agent.file().display().to_string();
-    let accept =
-        ["--config", &file, "repository", "accept", "--recipient", &own, "--recipient", &other];
-    place.run(&accept).ok();
-    until("it is over", || !has("repository.changed"), || agent.said());
+    let accept = [
+        "--config",
+        &file,
+        "repository",
+        "accept",
+        "--recipient",
+        &own_recipient,
+        "--recipient",
+        &attacker,
+    ];
+    backup.run(&accept).ok();
+    until("it is over", || !status_contains("repository.changed"), || agent.said());
     agent.kill();
 }
 
 #[test]
-fn keys_are_tried_and_their_snapshots_counted() {
-    let (place, _) = place_with_snapshot(newest());
-    place.run(&["keygen", "--dir", &place.path("others")]).ok();
-    let (own, other) = (place.path("keys/identity.txt"), place.path("others/identity.txt"));
-    let both = place.json(&["key", "test", "--identity", &own, "--identity", &other]);
-    let opens: Vec<_> = both["tried"].as_array().unwrap().iter().map(|one| &one["opens"]).collect();
-    assert_eq!((&both["ok"], opens), (&json!(true), vec![&json!(true), &json!(false)]), "{both}");
-    place.run(&["key", "test", "--identity", &other]).ends_with(12);
-    let (file, recipient) = (&Source::of(newest()).file, place.path("others/recipient.txt"));
+fn key_commands_test_identities_and_count_snapshots() {
+    let (backup, _) = place_with_snapshot(newest());
+    backup.run(&["keygen", "--dir", &backup.path("others")]).ok();
+    let own_identity = backup.path("keys/identity.txt");
+    let other_identity = backup.path("others/identity.txt");
+
+    let report =
+        backup.json(&["key", "test", "--identity", &own_identity, "--identity", &other_identity]);
+    let opens: Vec<_> =
+        report["tried"].as_array().unwrap().iter().map(|attempt| &attempt["opens"]).collect();
+    assert_eq!(
+        (&report["ok"], opens),
+        (&json!(true), vec![&json!(true), &json!(false)]),
+        "{report}"
+    );
+    backup.run(&["key", "test", "--identity", &other_identity]).ends_with(12);
+
+    let file = &Source::of(newest()).file;
+    let recipient = backup.path("others/recipient.txt");
     let import = ["snapshot", "import", &file.display().to_string(), "--recipient", &recipient];
-    place.run(&import).ok();
-    let listed = place.json(&["key", "list"]);
-    let counts = |one: &Value| (one["current"] == true, one["snapshots"].as_u64().unwrap());
-    let mut counts: Vec<_> = listed["recipients"].as_array().unwrap().iter().map(counts).collect();
+    backup.run(&import).ok();
+    let listed = backup.json(&["key", "list"]);
+    let usage = |entry: &Value| (entry["current"] == true, entry["snapshots"].as_u64().unwrap());
+    let mut counts: Vec<_> = listed["recipients"].as_array().unwrap().iter().map(usage).collect();
     counts.sort_unstable();
     assert_eq!(counts, [(false, 1), (true, 1)], "{listed}");
 }
 
-type Theft = (&'static str, fn(&Backup));
+/// A description, and a function that deletes part of the change archive.
+type Deletion = (&'static str, fn(&Backup));
 
-/// What somebody deletes of the archived changes.
-const THEFTS: [Theft; 3] = [
-    ("all of them", |place| fs::remove_dir_all(place.object("default/deltas")).unwrap()),
-    ("all but where they began", |place| {
+/// The ways in which an attacker deletes archived changes.
+const DELETIONS: [Deletion; 3] = [
+    ("all of them", |backup| fs::remove_dir_all(backup.object("default/deltas")).unwrap()),
+    ("all but where they began", |backup| {
         for kind in ["live", "packs"] {
-            fs::remove_dir_all(place.object(&format!("default/deltas/{kind}"))).unwrap();
+            fs::remove_dir_all(backup.object(&format!("default/deltas/{kind}"))).unwrap();
         }
     }),
-    ("the newest", |place| {
-        let newest = segments(place, "packs").split_off(1);
-        for key in newest.iter().chain(&segments(place, "live")) {
-            fs::remove_file(place.object(key)).unwrap();
+    ("the newest", |backup| {
+        let newest = segments(backup, "packs").split_off(1);
+        for key in newest.iter().chain(&segments(backup, "live")) {
+            fs::remove_file(backup.object(key)).unwrap();
         }
     }),
 ];
 
-/// An older state is not what was asked for, and every way to look says so.
+/// Every command that reads the change archive reports the deletion, rather than silently using an
+/// older state.
 #[test]
 #[ignore = "extended: slow"]
-fn archived_changes_that_somebody_deletes_are_missed_wherever_one_looks() {
-    let (place, cluster, last) = packed();
-    let live = cluster.hash_kv(last)[0];
-    let (repository, sound) = (place.object(""), PathBuf::from(place.path("sound")));
-    copy(&repository, &sound);
-    let (revision, dir, file) = (format!("@r{last}"), place.path("none"), place.path("none.db"));
-    let restore = |name| ["restore", name, "--dry-run", "--data-dir", &dir, "--name", "m0"];
-    let looks: [(&[&str], i32); 10] = [
-        (&restore("now"), 21),
-        (&restore(&revision), 21),
-        (&restore("latest"), 3),
+fn deletion_of_archived_changes_is_reported_by_every_command() {
+    let (backup, cluster, last_revision) = packed();
+    let live_hash = cluster.hash_kv(last_revision)[0];
+    let repository = backup.object("");
+    let pristine = PathBuf::from(backup.path("sound"));
+    copy(&repository, &pristine);
+
+    let revision = format!("@r{last_revision}");
+    let dir = backup.path("none");
+    let file = backup.path("none.db");
+    let restore_args = |name| ["restore", name, "--dry-run", "--data-dir", &dir, "--name", "m0"];
+    let commands: [(&[&str], i32); 10] = [
+        (&restore_args("now"), 21),
+        (&restore_args(&revision), 21),
+        (&restore_args("latest"), 3),
         (&["snapshot", "get", "now", "/leased"], 21),
         (&["snapshot", "export", &revision, &file], 21),
         (&["verify", "now"], 21),
@@ -471,109 +565,124 @@ fn archived_changes_that_somebody_deletes_are_missed_wherever_one_looks() {
         (&["stream", "status"], 3),
         (&["repository", "show"], 3),
     ];
-    place.run(&["stream", "status"]).ok();
-    for (what, steal) in THEFTS {
-        steal(&place);
-        for (args, code) in &looks {
-            let said = place.run(args);
-            assert_eq!(said.code, *code, "{what}: {args:?}: {}", said.stderr);
+
+    backup.run(&["stream", "status"]).ok();
+    for (description, delete_changes) in DELETIONS {
+        delete_changes(&backup);
+        for (args, code) in &commands {
+            let output = backup.run(args);
+            assert_eq!(output.code, *code, "{description}: {args:?}: {}", output.stderr);
             assert!(
-                said.stderr.contains(wording("stream.changes-missing")),
-                "{what}: {args:?}: {}",
-                said.stderr
+                output.stderr.contains(wording("stream.changes-missing")),
+                "{description}: {args:?}: {}",
+                output.stderr
             );
         }
-        // Whoever was never here knows nothing of it.
-        let stranger = said(elsewhere(&place, what, &["stream", "status"]));
+
+        // A host without local state cannot detect the deletion.
+        let new_host_output =
+            run_command(command_on_host(&backup, description, &["stream", "status"]));
         assert!(
-            !stranger.stderr.contains(wording("stream.changes-missing")),
+            !new_host_output.stderr.contains(wording("stream.changes-missing")),
             "{}",
-            stranger.stderr
+            new_host_output.stderr
         );
-        copy(&sound, &repository);
-        assert_eq!(hash_of(&restored(&place, "now", what)), live, "brought back");
-        place.run(&["stream", "status"]).ok();
+
+        copy(&pristine, &repository);
+        assert_eq!(hash_of(&restored(&backup, "now", description)), live_hash, "brought back");
+        backup.run(&["stream", "status"]).ok();
     }
 }
 
-/// What was deleted on purpose is no theft.
+/// Changes that were deleted deliberately are not reported as missing.
 #[test]
 #[ignore = "extended: slow"]
-fn archived_changes_that_go_on_purpose_are_not_missed() {
-    let quiet = |place: &Backup| {
-        let shown = place.run(&["repository", "show"]).ok();
-        let verified = place.run(&["verify", "--stream", "--level", "manifest"]);
-        assert!(matches!(verified.code, 0 | 3), "{}", verified.stderr);
-        for said in [shown, verified] {
-            assert!(!said.stderr.contains(wording("stream.changes-missing")), "{}", said.stderr);
+fn deliberately_deleted_changes_are_not_reported_as_missing() {
+    let assert_nothing_missing = |backup: &Backup| {
+        let show_output = backup.run(&["repository", "show"]).ok();
+        let verify_output = backup.run(&["verify", "--stream", "--level", "manifest"]);
+        assert!(matches!(verify_output.code, 0 | 3), "{}", verify_output.stderr);
+        for output in [show_output, verify_output] {
+            assert!(
+                !output.stderr.contains(wording("stream.changes-missing")),
+                "{}",
+                output.stderr
+            );
         }
     };
-    let (place, cluster, last) = packed();
-    place.run(&["stream", "status"]).ok();
-    let (repository, sound) = (place.object(""), PathBuf::from(place.path("sound")));
-    copy(&repository, &sound);
 
-    // Accepted by name.
-    THEFTS[0].1(&place);
-    let said = place.run(&["repository", "show"]).ends_with(3);
-    let accept = said.stderr.split('`').find_map(|words| words.strip_prefix("etcdr ")).unwrap();
+    let (backup, cluster, last_revision) = packed();
+    backup.run(&["stream", "status"]).ok();
+    let repository = backup.object("");
+    let pristine = PathBuf::from(backup.path("sound"));
+    copy(&repository, &pristine);
+
+    // The operator accepts the deletion with the suggested command.
+    DELETIONS[0].1(&backup);
+    let output = backup.run(&["repository", "show"]).ends_with(3);
+    let accept = output.stderr.split('`').find_map(|text| text.strip_prefix("etcdr ")).unwrap();
     let accept: Vec<_> = accept.split_whitespace().collect();
-    place.run(&accept).ok();
-    quiet(&place);
-    copy(&sound, &repository);
-    place.run(&["stream", "status"]).ok();
+    backup.run(&accept).ok();
+    assert_nothing_missing(&backup);
+    copy(&pristine, &repository);
+    backup.run(&["stream", "status"]).ok();
 
-    // Too old. Later snapshots have nothing of them.
-    cluster.ctl(&["compaction", &last.to_string()]);
+    // Retention prunes the changes, which are old and which no later snapshot depends on.
+    cluster.ctl(&["compaction", &last_revision.to_string()]);
     for days in [30, 60] {
-        Later::new(&place, days).save(&place);
+        Later::new(&backup, days).save(&backup);
     }
-    let later = Later::new(&place, 60);
-    (0..2).for_each(|_| drop(later.run(&place, &["prune", "--keep-last", "9"]).ok()));
-    assert!(segments(&place, "packs").is_empty());
-    quiet(&place);
+    let later = Later::new(&backup, 60);
+    (0..2).for_each(|_| drop(later.run(&backup, &["prune", "--keep-last", "9"]).ok()));
+    assert!(segments(&backup, "packs").is_empty());
+    assert_nothing_missing(&backup);
 
-    // The repository was made anew.
-    copy(&sound, &repository);
-    place.run(&["stream", "status"]).ok();
+    // The repository is deleted and initialized again.
+    copy(&pristine, &repository);
+    backup.run(&["stream", "status"]).ok();
     fs::remove_dir_all(&repository).unwrap();
-    place.run(&["init", "--recipient", &place.recipient()]).ok();
-    place.save();
-    let verified = place.run(&["stream", "status"]).ends_with(3);
+    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+    backup.save();
+    let verified = backup.run(&["stream", "status"]).ends_with(3);
     assert!(!verified.stderr.contains(wording("stream.changes-missing")), "{}", verified.stderr);
 }
 
-/// Whoever can delete from the bucket takes what an agent archives, while it goes on.
+/// An attacker with delete permission removes the change archive while the agent is writing to it.
 #[test]
 #[ignore = "extended: slow"]
-fn an_agent_says_that_archived_changes_are_gone_and_begins_anew() {
-    let mut place = Backup::new();
-    let state = place.path("state");
-    // Without a folder, an agent remembers nothing: it says it only until it has begun anew.
-    let remembers = |config: &mut Value| config["agent"]["state_dir"] = state.clone().into();
-    let (cluster, mut agents) = archiving(&mut place, remembers);
+fn agent_reports_a_deleted_change_archive_and_starts_a_new_one() {
+    let mut backup = Backup::new();
+    let state_dir = backup.path("state");
+    // Without a state directory, the agent would report the loss only until it has started a new
+    // timeline.
+    let set_state_dir =
+        |config: &mut Value| config["agent"]["state_dir"] = state_dir.clone().into();
+    let (cluster, mut agents) = archiving(&mut backup, set_state_dir);
     let put = || drop(cluster.ctl(&["put", "/a", "1"]));
     put();
     archived(&cluster, &agents);
-    THEFTS[0].1(&place);
-    let is_said = || {
+
+    DELETIONS[0].1(&backup);
+    let is_reported = || {
         put();
         let status = agents[0].status();
         let warnings = status["warnings"].as_array().unwrap();
         warnings
             .iter()
-            .any(|one| one["text"].to_string().contains(wording("stream.changes-missing")))
+            .any(|warning| warning["text"].to_string().contains(wording("stream.changes-missing")))
     };
-    until("it says so", is_said, || agents[0].said());
+    until("it says so", is_reported, || agents[0].said());
+
     let is_covered = || {
         put();
-        place
-            .run(&["restore", "now", "--dry-run", "--data-dir", &place.path("d"), "--name", "m0"])
+        backup
+            .run(&["restore", "now", "--dry-run", "--data-dir", &backup.path("d"), "--name", "m0"])
             .code
             != 21
     };
     until("the newest moment is covered again", is_covered, || agents[0].said());
-    let last = archived(&cluster, &agents);
+
+    let last_revision = archived(&cluster, &agents);
     agents[0].kill();
-    assert_eq!(hash_of(&restored(&place, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last_revision)[0]);
 }
