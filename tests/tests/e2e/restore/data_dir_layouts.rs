@@ -1,5 +1,5 @@
-//! Restores over the data of a real etcd whose log or disks are not where etcd puts them by itself,
-//! and the start with the command of before.
+//! Restores that replace a data directory with a separate WAL directory or with mount points.
+//! Afterward, etcd must start with its original command line.
 
 use std::path::{Path, PathBuf};
 
@@ -11,73 +11,86 @@ use etcdr_tests::wording::wording;
 
 use crate::{boot, in_namespace};
 
-const OLD: &str = "/only/in/the/old/log";
+/// A key that exists only in the data directory that the restore replaces.
+const OLD_KEY: &str = "/only/in/the/old/log";
 
-fn file() -> String {
+fn snapshot_file() -> String {
     Source::of(versions::newest()).file.display().to_string()
 }
 
-/// The directories of a stopped member that holds the key [`OLD`].
-fn old_member(place: &Backup, wal_dir: Option<&str>) -> MemberAt {
-    let mut member = MemberAt::new("m0", PathBuf::from(place.path("d")));
-    member.wal_dir = wal_dir.map(|dir| PathBuf::from(place.path(dir)));
+/// Creates a stopped member whose data contains [`OLD_KEY`].
+fn create_stopped_member(backup: &Backup, wal_dir: Option<&str>) -> MemberAt {
+    let mut member = MemberAt::new("m0", PathBuf::from(backup.path("d")));
+    member.wal_dir = wal_dir.map(|dir| PathBuf::from(backup.path(dir)));
     let cluster = Cluster::boot(versions::newest(), vec![member.clone()], Extra::default());
-    cluster.ctl(&["put", OLD, "1"]);
+    cluster.ctl(&["put", OLD_KEY, "1"]);
     drop(cluster);
     member
 }
 
-fn replace(place: &Backup, member: &MemberAt, more: &[&str]) -> etcdr_tests::process::Said {
-    let (file, data) = (file(), member.data_dir.display().to_string());
+fn restore_over_member(
+    backup: &Backup,
+    member: &MemberAt,
+    extra_args: &[&str],
+) -> etcdr_tests::process::Said {
+    let file = snapshot_file();
+    let data_dir = member.data_dir.display().to_string();
     let cluster = format!("m0={}", member.peer);
-    let args = ["restore", "--file", &file, "--name", "m0", "--data-dir", &data];
-    place.run(&[&args[..], &["--initial-cluster", &cluster, "--replace"], more].concat())
+    let args = ["restore", "--file", &file, "--name", "m0", "--data-dir", &data_dir];
+    backup.run(&[&args[..], &["--initial-cluster", &cluster, "--replace"], extra_args].concat())
 }
 
-/// etcd would start from the new database and replay the old log: keys of both, and no error.
+/// With the old WAL left in place, etcd would replay it on the restored database and silently mix
+/// the keys of both.
 #[test]
-fn a_log_elsewhere_stops_the_restore_until_it_is_named() {
-    let place = Backup::without_repository();
-    let member = old_member(&place, Some("ssd"));
-    let before = files_under(Path::new(&place.path("")));
-    let said = replace(&place, &member, &[]).ends_with(1);
-    said.saying("--wal-dir")
+fn separate_wal_directory_blocks_the_restore_until_it_is_specified() {
+    let backup = Backup::without_repository();
+    let member = create_stopped_member(&backup, Some("ssd"));
+    let before = files_under(Path::new(&backup.path("")));
+
+    let output = restore_over_member(&backup, &member, &[]).ends_with(1);
+    output
+        .saying("--wal-dir")
         .saying(wording("restore.old-wal"))
         .saying(wording("restore.old-wal-safe"));
-    assert_eq!(files_under(Path::new(&place.path(""))), before);
-    // What was refused still starts, with all that it had.
+    assert_eq!(files_under(Path::new(&backup.path(""))), before);
+
+    // After the rejected restore, the member still starts with all its data.
     let cluster = boot(versions::newest(), vec![member.clone()]);
-    assert!(cluster.ctl(&["get", OLD]).contains(OLD));
+    assert!(cluster.ctl(&["get", OLD_KEY]).contains(OLD_KEY));
     drop(cluster);
 
-    replace(&place, &member, &["--wal-dir", &place.path("ssd")]).ok();
+    restore_over_member(&backup, &member, &["--wal-dir", &backup.path("ssd")]).ok();
     let cluster = boot(versions::newest(), vec![member]);
-    assert_eq!(cluster.ctl(&["get", OLD]), "");
+    assert_eq!(cluster.ctl(&["get", OLD_KEY]), "");
     let keys = cluster.ctl(&["get", "", "--prefix", "--keys-only"]);
     assert!(!keys.trim().is_empty(), "the snapshot's keys are there");
-    let aside = files_under(Path::new(&place.path("")));
-    assert!(aside.iter().any(|path| path.starts_with("ssd.etcdr-moved-")), "{aside:?}");
+
+    let files = files_under(Path::new(&backup.path("")));
+    assert!(files.iter().any(|path| path.starts_with("ssd.etcdr-moved-")), "{files:?}");
 }
 
-/// A new data directory beside a log that an etcd still writes to.
+/// The target is a new data directory, but a running etcd uses the given WAL directory.
 #[test]
-fn a_log_that_an_etcd_writes_to_is_not_moved() {
-    let place = Backup::without_repository();
-    let mut member = MemberAt::new("m0", PathBuf::from(place.path("d")));
-    member.wal_dir = Some(PathBuf::from(place.path("ssd")));
+fn wal_directory_in_use_is_not_moved() {
+    let backup = Backup::without_repository();
+    let mut member = MemberAt::new("m0", PathBuf::from(backup.path("d")));
+    member.wal_dir = Some(PathBuf::from(backup.path("ssd")));
     let cluster = Cluster::boot(versions::newest(), vec![member.clone()], Extra::default());
-    let other = MemberAt { data_dir: PathBuf::from(place.path("other")), ..member };
-    let said = replace(&place, &other, &["--wal-dir", &place.path("ssd")]);
-    said.ends_with(11).saying(wording("restore.target-in-use"));
-    cluster.ctl(&["put", OLD, "2"]);
+
+    let other = MemberAt { data_dir: PathBuf::from(backup.path("other")), ..member };
+    let output = restore_over_member(&backup, &other, &["--wal-dir", &backup.path("ssd")]);
+    output.ends_with(11).saying(wording("restore.target-in-use"));
+    cluster.ctl(&["put", OLD_KEY, "2"]);
 }
 
-/// What is mounted before the restore, the options of the restore, and whether it is refused.
-type Case = (&'static str, &'static str, bool);
+/// A description, the shell commands that set up the mounts, and whether the restore must be
+/// rejected.
+type MountCase = (&'static str, &'static str, bool);
 
-/// Mounts, on one device and on others, in a copy `d` of an old data directory. `bind A B` moves
-/// what is in B to A and mounts it at B.
-const MOUNTS: [Case; 9] = [
+/// Mount layouts for the old data directory `d`. `disk A` moves the contents of A to a new file
+/// system that is mounted at A. `bind A B` moves the contents of B to A, and bind-mounts A at B.
+const MOUNT_CASES: [MountCase; 9] = [
     ("a disk for the log", "disk d/member/wal", false),
     ("a directory of one disk for the log", "bind ssd d/member/wal", false),
     ("a disk for the database", "disk d/member/snap", false),
@@ -94,13 +107,14 @@ const MOUNTS: [Case; 9] = [
     ),
 ];
 
-/// The commands of a case, in a shell.
-fn script(mounts: &str, member: &MemberAt, tools: &str) -> String {
-    let (file, peer) = (file(), &member.peer);
+/// Returns a shell script that sets up `mounts`, restores, starts etcd, and prints its keys.
+fn mount_and_restore_script(mounts: &str, member: &MemberAt, etcd_bin_dir: &str) -> String {
+    let file = snapshot_file();
+    let peer = &member.peer;
     let client = format!("http://127.0.0.1:{}", etcdr_tests::etcd::free_port());
     format!(
         "
-        PATH={tools}:$PATH; export ETCDCTL_API=3
+        PATH={etcd_bin_dir}:$PATH; export ETCDCTL_API=3
         put_back() {{ cp -a kept/. \"$1\"/ || exit 98; }}
         disk() {{
             rm -rf kept; cp -a \"$1\" kept; find \"$1\" -mindepth 1 -delete
@@ -130,32 +144,35 @@ fn script(mounts: &str, member: &MemberAt, tools: &str) -> String {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_disk_stays_mounted_and_the_start_command_of_before_works() {
+fn restore_keeps_mounts_and_the_original_etcd_command_works() {
     let version = versions::newest();
-    for (name, mounts, refused) in MOUNTS {
-        let place = Backup::without_repository();
-        let member = old_member(&place, None);
-        let script = script(mounts, &member, &version.dir.display().to_string());
-        let Some(said) = in_namespace(&place, &script) else { return };
-        let shown = said.stdout_text();
-        if refused {
-            let said = said.ends_with(1);
-            said.saying(wording("restore.mount-point")).saying(wording("restore.unmount"));
+    for (name, mounts, is_rejected) in MOUNT_CASES {
+        let backup = Backup::without_repository();
+        let member = create_stopped_member(&backup, None);
+        let script = mount_and_restore_script(mounts, &member, &version.dir.display().to_string());
+        let Some(output) = in_namespace(&backup, &script) else { return };
+
+        let stdout = output.stdout_text();
+        if is_rejected {
+            let output = output.ends_with(1);
+            output.saying(wording("restore.mount-point")).saying(wording("restore.unmount"));
         } else {
-            assert_eq!(said.code, 0, "{name}: {} {shown}", said.stderr);
-            assert!(shown.contains("/registry/"), "{name}: {shown}");
-            assert!(!shown.contains(OLD), "{name}: the old log was replayed:\n{shown}");
+            assert_eq!(output.code, 0, "{name}: {} {stdout}", output.stderr);
+            assert!(stdout.contains("/registry/"), "{name}: {stdout}");
+            assert!(!stdout.contains(OLD_KEY), "{name}: the old log was replayed:\n{stdout}");
         }
     }
 }
 
-/// A rescue shell may have none. Files are written all the same, under a name until they are whole.
+/// A rescue shell may have no `/proc`. Files are then written under a temporary name and renamed
+/// when complete.
 #[test]
 fn files_are_written_without_proc() {
-    let place = Backup::without_repository();
+    let backup = Backup::without_repository();
     let script = "mount -t tmpfs none /proc || exit 99; \"$1\" keygen --dir made";
-    let Some(said) = in_namespace(&place, script) else { return };
-    assert_eq!(said.code, 0, "{}", said.stderr);
-    let made = files_under(Path::new(&place.path("made")));
-    assert!(made.iter().all(|path| !path.contains("partial")) && made.len() >= 4, "{made:?}");
+    let Some(output) = in_namespace(&backup, script) else { return };
+    assert_eq!(output.code, 0, "{}", output.stderr);
+
+    let files = files_under(Path::new(&backup.path("made")));
+    assert!(files.iter().all(|path| !path.contains("partial")) && files.len() >= 4, "{files:?}");
 }

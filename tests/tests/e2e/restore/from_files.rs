@@ -17,51 +17,55 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{assert_nothing_restored, boot, hash_of, one_member, restore, try_restore};
 
-fn shell(place: &Backup, script: &str, source: &Source) {
+/// Runs a shell script in the fixture's directory, with the snapshot file as `$1` and the raw
+/// database as `$2`.
+fn run_script(backup: &Backup, script: &str, source: &Source) {
     let mut shell = command("/bin/sh");
-    shell.args(["-euc", script, "sh"]).arg(&source.file).arg(&source.raw).current_dir(place.dir());
+    shell.args(["-euc", script, "sh"]).arg(&source.file).arg(&source.raw).current_dir(backup.dir());
     finish(&mut shell, &[]).ok();
 }
 
-fn a_raw_copy_of_a_database_boots(version: &EtcdVersion) {
+fn raw_database_copy_is_restored_and_boots(version: &EtcdVersion) {
     let source = Source::of(version);
-    let place = Backup::without_repository();
-    let raw = place.path("live/member/snap/db");
+    let backup = Backup::without_repository();
+    let raw = backup.path("live/member/snap/db");
     std::fs::create_dir_all(PathBuf::from(&raw).parent().unwrap()).unwrap();
     std::fs::copy(&source.raw, &raw).unwrap();
-    let members = one_member(&place);
-    let receipt = restore(&place, &["--file", &raw], &members, &["--bump-revision", "0"]);
+
+    let members = one_member(&backup);
+    let receipt = restore(&backup, &["--file", &raw], &members, &["--bump-revision", "0"]);
     assert_eq!(hash_of(&receipt), source.hash);
     notice(&receipt, "restore.raw_database");
     assert_eq!(boot(version, members).hash_kv(source.load.revision), [source.hash]);
 }
-test_each_version!(a_raw_copy_of_a_database_boots);
+test_each_version!(raw_database_copy_is_restored_and_boots);
 
 #[test]
-fn archives_are_opened_on_the_way() {
+fn compressed_files_and_tarballs_are_restored_directly() {
     let source = Source::of(versions::newest());
-    let place = Backup::without_repository();
-    shell(
-        &place,
+    let backup = Backup::without_repository();
+    run_script(
+        &backup,
         "gzip -c \"$1\" > a.db.gz; cp \"$1\" snapshot.db; tar -czf b.tar.gz snapshot.db",
         &source,
     );
-    shell(
-        &place,
+    run_script(
+        &backup,
         "mkdir -p member/snap; cp \"$2\" member/snap/db; tar -czf c.tar.gz member",
         &source,
     );
-    for (number, name) in ["a.db.gz", "b.tar.gz", "c.tar.gz"].iter().enumerate() {
-        let mut members = one_member(&place);
-        members[0].data_dir = PathBuf::from(place.path(&format!("restored-{number}/m0")));
-        let file = place.path(name);
-        let receipt = restore(&place, &["--file", &file], &members, &["--bump-revision", "0"]);
+
+    for (index, name) in ["a.db.gz", "b.tar.gz", "c.tar.gz"].iter().enumerate() {
+        let mut members = one_member(&backup);
+        members[0].data_dir = PathBuf::from(backup.path(&format!("restored-{index}/m0")));
+        let file = backup.path(name);
+        let receipt = restore(&backup, &["--file", &file], &members, &["--bump-revision", "0"]);
         assert_eq!(hash_of(&receipt), source.hash, "{name}");
     }
 }
 
 #[test]
-fn files_that_are_no_snapshot_are_refused_and_nothing_is_written() {
+fn invalid_snapshot_files_are_rejected_and_nothing_is_written() {
     let source = Source::of(versions::newest());
     let bytes = source.bytes();
     let mut flipped = bytes.clone();
@@ -77,23 +81,26 @@ fn files_that_are_no_snapshot_are_refused_and_nothing_is_written() {
         ("two pages only", &bytes[..8192]),
         ("one bit flipped", &flipped),
     ];
-    for (what, content) in cases {
-        let place = Backup::new();
-        let file = place.path("given.db");
+
+    for (description, content) in cases {
+        let backup = Backup::new();
+        let file = backup.path("given.db");
         std::fs::write(&file, content).unwrap();
-        let said = try_restore(&place, &["--file", &file], &one_member(&place), &[]).ends_with(20);
-        assert!(said.stderr.len() > 40, "{what}: {}", said.stderr);
-        assert_nothing_restored(&place);
-        place.run(&["verify", "--file", &file, "--level", "structure"]).ends_with(20);
-        place.run(&["snapshot", "import", &file]).ends_with(20);
-        assert_eq!(place.objects(), ["etcdr.json"], "{what}");
+        let output =
+            try_restore(&backup, &["--file", &file], &one_member(&backup), &[]).ends_with(20);
+        assert!(output.stderr.len() > 40, "{description}: {}", output.stderr);
+        assert_nothing_restored(&backup);
+        backup.run(&["verify", "--file", &file, "--level", "structure"]).ends_with(20);
+        backup.run(&["snapshot", "import", &file]).ends_with(20);
+        assert_eq!(backup.objects(), ["etcdr.json"], "{description}");
     }
 }
 
-/// Nobody throws a sound backup away, or waits for a cluster from a web page.
+/// Reporting an unsupported format as corrupt could make a user discard an intact backup. Instead,
+/// the error names the tool that unpacks the file, or identifies the file as a web page.
 #[test]
-fn what_is_packed_in_another_way_is_named_and_never_called_damaged() {
-    let place = Backup::new();
+fn unsupported_formats_are_identified_and_not_reported_as_corrupt() {
+    let backup = Backup::new();
     let cases: [(&[u8], &str); 5] = [
         (b"\xfd7zXZ\0\0\x04", "xz -d"),
         (b"BZh91AY&SY", "bzip2 -d"),
@@ -101,8 +108,9 @@ fn what_is_packed_in_another_way_is_named_and_never_called_damaged() {
         (b"-----BEGIN PGP MESSAGE-----", "gpg -d"),
         (b"<html><body>403 Forbidden</body></html>", wording("file.web-page")),
     ];
-    let file = place.path("given.db");
-    for (content, said) in cases {
+
+    let file = backup.path("given.db");
+    for (content, hint) in cases {
         std::fs::write(&file, content).unwrap();
         for args in [
             &["inspect", &file][..],
@@ -110,23 +118,26 @@ fn what_is_packed_in_another_way_is_named_and_never_called_damaged() {
             &["snapshot", "import", &file],
             &["verify", "--file", &file],
         ] {
-            place.run(args).ends_with(1).saying(said);
+            backup.run(args).ends_with(1).saying(hint);
         }
-        try_restore(&place, &["--file", &file], &one_member(&place), &[]).ends_with(1).saying(said);
+        try_restore(&backup, &["--file", &file], &one_member(&backup), &[])
+            .ends_with(1)
+            .saying(hint);
     }
-    assert_nothing_restored(&place);
+    assert_nothing_restored(&backup);
 }
 
-/// The rest of the repository may be gone.
+/// A single downloaded object is enough to restore, even if the rest of the repository is lost.
 #[test]
-fn an_image_that_was_fetched_by_hand_opens_with_its_identity() {
+fn manually_downloaded_snapshot_data_is_readable_with_its_decryption_key() {
     let source = Source::of(versions::newest());
-    let mut place = Backup::new();
-    place.run(&["snapshot", "import", &source.file.display().to_string()]).ok();
-    let images = place.objects().into_iter().filter(|key| key.ends_with(".age"));
-    let image = place.object(&images.collect::<Vec<_>>()[0]);
-    let file = place.path("fetched.zst.age");
+    let mut backup = Backup::new();
+    backup.run(&["snapshot", "import", &source.file.display().to_string()]).ok();
+    let images = backup.objects().into_iter().filter(|key| key.ends_with(".age"));
+    let image = backup.object(&images.collect::<Vec<_>>()[0]);
+    let file = backup.path("fetched.zst.age");
     std::fs::copy(image, &file).unwrap();
+
     let commands = [
         &["inspect", &file][..],
         &["snapshot", "status", &file],
@@ -134,33 +145,35 @@ fn an_image_that_was_fetched_by_hand_opens_with_its_identity() {
         &["verify", "--file", &file, "--level", "semantic"],
     ];
     for args in commands {
-        place.run(args).ok();
+        backup.run(args).ok();
     }
-    place.run(&["snapshot", "import", &file]).ok();
+    backup.run(&["snapshot", "import", &file]).ok();
+
     let receipt =
-        restore(&place, &["--file", &file], &one_member(&place), &["--bump-revision", "0"]);
+        restore(&backup, &["--file", &file], &one_member(&backup), &["--bump-revision", "0"]);
     assert_eq!(hash_of(&receipt), source.hash);
-    place.unset("ETCDR_IDENTITY");
-    place.run(&["snapshot", "import", &file]).ends_with(12).saying(wording("key.no-identity"));
+
+    backup.unset("ETCDR_IDENTITY");
+    backup.run(&["snapshot", "import", &file]).ends_with(12).saying(wording("key.no-identity"));
     for args in commands {
-        place.run(args).ends_with(12).saying(wording("key.no-identity"));
+        backup.run(args).ends_with(12).saying(wording("key.no-identity"));
     }
 }
 
 #[test]
-fn a_missing_file_is_said_to_be_missing() {
-    let place = Backup::new();
-    let file = place.path("no-such-file.db");
+fn missing_file_is_named_in_the_error() {
+    let backup = Backup::new();
+    let file = backup.path("no-such-file.db");
     for args in [&["verify", "--file", &file][..], &["snapshot", "import", &file]] {
-        place.run(args).ends_with(1).saying("no-such-file.db");
+        backup.run(args).ends_with(1).saying("no-such-file.db");
     }
-    let said = try_restore(&place, &["--file", &file], &one_member(&place), &[]);
-    said.ends_with(1).saying("no-such-file.db");
-    assert_nothing_restored(&place);
+    let output = try_restore(&backup, &["--file", &file], &one_member(&backup), &[]);
+    output.ends_with(1).saying("no-such-file.db");
+    assert_nothing_restored(&backup);
 }
 
-/// A snapshot with the rows of the source, as a machine with another page size would have written
-/// them, with a digest.
+/// Rewrites the source's snapshot as a host with another page size would have written it, including
+/// the trailing checksum.
 fn with_page_size(source: &Source, page_size: u32) -> Vec<u8> {
     let db = Db::open(LocalFile::open(&source.file).unwrap()).unwrap();
     let mut writer = Writer::create(Cursor::new(Vec::new()), page_size).unwrap();
@@ -172,6 +185,7 @@ fn with_page_size(source: &Source, page_size: u32) -> Vec<u8> {
         })
         .unwrap();
     }
+
     let mut bytes = writer.finish().unwrap().into_inner();
     let digest = Sha256::digest(&bytes);
     bytes.extend_from_slice(&digest);
@@ -180,18 +194,20 @@ fn with_page_size(source: &Source, page_size: u32) -> Vec<u8> {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_snapshot_from_a_machine_with_another_page_size_boots() {
+fn snapshot_with_a_different_page_size_boots() {
     let version = versions::newest();
     let source = Source::of(version);
     for page_size in [1024, 16_384, 65_536] {
-        let place = Backup::new();
-        let file = place.path("other.db");
+        let backup = Backup::new();
+        let file = backup.path("other.db");
         std::fs::write(&file, with_page_size(&source, page_size)).unwrap();
-        place.run(&["snapshot", "import", &file]).ok();
-        place.run(&["verify", "latest", "--level", "structure"]).ok();
-        let members = one_member(&place);
-        let receipt = restore(&place, &["latest"], &members, &["--bump-revision", "0"]);
+        backup.run(&["snapshot", "import", &file]).ok();
+        backup.run(&["verify", "latest", "--level", "structure"]).ok();
+
+        let members = one_member(&backup);
+        let receipt = restore(&backup, &["latest"], &members, &["--bump-revision", "0"]);
         assert_eq!(hash_of(&receipt), source.hash);
+
         let restored = boot(version, members);
         assert_eq!(restored.hash_kv(source.load.revision), [source.hash], "{page_size}");
         source.state.assert_same(&State::of(&restored));
@@ -201,21 +217,22 @@ fn a_snapshot_from_a_machine_with_another_page_size_boots() {
 mod timing {
     use super::*;
 
-    /// A few hundred kilobytes that unpack to gigabytes: refused as soon as they grow past what the
-    /// database's own first page says.
+    /// A small file that expands to gigabytes is rejected as soon as it exceeds the size in the
+    /// database's first page.
     #[test]
     #[ignore = "extended: slow"]
-    fn a_decompression_bomb_is_refused_early() {
+    fn decompression_bomb_is_rejected_early() {
         let source = Source::of(versions::newest());
-        let place = Backup::new();
+        let backup = Backup::new();
         let script = "{ cat \"$1\"; head -c 3000000000 /dev/zero; } | gzip -1 > bomb.db.gz";
-        shell(&place, script, &source);
-        let file = place.path("bomb.db.gz");
+        run_script(&backup, script, &source);
+        let file = backup.path("bomb.db.gz");
+
         let started = std::time::Instant::now();
-        try_restore(&place, &["--file", &file], &one_member(&place), &[]).ends_with(20);
-        place.run(&["snapshot", "import", &file]).ends_with(20);
+        try_restore(&backup, &["--file", &file], &one_member(&backup), &[]).ends_with(20);
+        backup.run(&["snapshot", "import", &file]).ends_with(20);
         assert!(started.elapsed().as_secs() < 20, "it was unpacked: {:?}", started.elapsed());
-        assert_nothing_restored(&place);
-        assert_eq!(place.objects(), ["etcdr.json"]);
+        assert_nothing_restored(&backup);
+        assert_eq!(backup.objects(), ["etcdr.json"]);
     }
 }

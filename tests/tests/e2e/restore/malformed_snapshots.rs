@@ -1,4 +1,4 @@
-//! Snapshot files that no healthy server would write, made from one that a server wrote.
+//! Restores of snapshots that no healthy server would write, created by modifying a valid snapshot.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -18,10 +18,16 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{assert_nothing_restored, boot, hash_of, one_member, restore, try_restore};
 
+/// The contents of a database: a map from each bucket name to that bucket's keys and values.
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Writes the source's database anew after `change`, with a digest, and returns the file's path.
-fn crafted(place: &Backup, source: &Source, change: impl Fn(&mut Buckets)) -> String {
+/// Writes a copy of the source's snapshot with `change` applied and a valid checksum, and returns
+/// its path.
+fn write_modified_snapshot(
+    backup: &Backup,
+    source: &Source,
+    change: impl Fn(&mut Buckets),
+) -> String {
     let db = Db::open(source.bytes()).unwrap();
     let mut buckets = Buckets::new();
     for bucket in db.buckets().unwrap() {
@@ -32,7 +38,9 @@ fn crafted(place: &Backup, source: &Source, change: impl Fn(&mut Buckets)) -> St
         })
         .unwrap();
     }
+
     change(&mut buckets);
+
     let mut writer = Writer::create(Cursor::new(Vec::new()), db.page_size()).unwrap();
     for (name, rows) in &buckets {
         writer.bucket(name).unwrap();
@@ -40,148 +48,168 @@ fn crafted(place: &Backup, source: &Source, change: impl Fn(&mut Buckets)) -> St
             writer.row(key, value).unwrap();
         }
     }
+
     let mut bytes = writer.finish().unwrap().into_inner();
     let digest = Sha256::digest(&bytes);
     bytes.extend_from_slice(&digest);
-    let file = place.path("crafted.db");
+    let file = backup.path("crafted.db");
     std::fs::write(&file, bytes).unwrap();
     file
 }
 
-fn set(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
+fn put_record(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
     buckets.entry(bucket.to_vec()).or_default().insert(key.to_vec(), value.to_vec());
 }
 
-/// A key of the source that is attached to a lease, as text for etcdctl.
+/// Returns a key of the source that is attached to a lease, as a string for etcdctl.
 fn leased_key(source: &Source) -> String {
-    let attached = |row: &&serde_json::Value| row["lease"].as_i64().is_some_and(|lease| lease != 0);
-    let row = source.state.keys.values().find(attached).expect("a key with a lease");
-    String::from_utf8(super::rebuild::decode(row["key"].as_str().unwrap())).unwrap()
+    let has_lease =
+        |row: &&serde_json::Value| row["lease"].as_i64().is_some_and(|lease| lease != 0);
+    let row = source.state.keys.values().find(has_lease).expect("a key with a lease");
+    String::from_utf8(super::rebuild::decode_base64(row["key"].as_str().unwrap())).unwrap()
 }
 
-/// What another tool's restore leaves behind, and what the servers of it do at such a write.
-fn keys_whose_lease_is_missing_do_not_crash_the_cluster(version: &EtcdVersion) {
+/// Another tool's restore can leave keys whose lease is missing. Writing to such a key crashes
+/// etcd, so etcdr recreates the lease.
+fn keys_with_a_missing_lease_do_not_crash_the_cluster(version: &EtcdVersion) {
     let source = Source::of(version);
     let key = leased_key(&source);
-    let place = Backup::without_repository();
-    let file = crafted(&place, &source, |buckets| drop(buckets.remove(b"lease".as_slice())));
-    let write = ["put", "--ignore-lease", &key, "after"];
-    for (number, how) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
-        let mut members = one_member(&place);
-        members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
-        let more = [&["--bump-revision", "0"], how].concat();
-        let receipt = restore(&place, &["--file", &file], &members, &more);
+    let backup = Backup::without_repository();
+    let file = write_modified_snapshot(&backup, &source, |buckets| {
+        drop(buckets.remove(b"lease".as_slice()));
+    });
+    let put_args = ["put", "--ignore-lease", &key, "after"];
+
+    for (index, mode_args) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
+        let mut members = one_member(&backup);
+        members[0].data_dir = backup.path(&format!("restored-{index}/m0")).into();
+        let extra_args = [&["--bump-revision", "0"], mode_args].concat();
+        let receipt = restore(&backup, &["--file", &file], &members, &extra_args);
         assert_eq!(hash_of(&receipt), source.hash, "the rows themselves are untouched");
-        let added = &receipt["dangling_leases"];
-        assert!(added["count"].as_u64().unwrap() >= 1, "{receipt}");
+        let added_leases = &receipt["dangling_leases"];
+        assert!(added_leases["count"].as_u64().unwrap() >= 1, "{receipt}");
+
         let restored = boot(version, members);
         assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
-        restored.ctl(&write);
+        restored.ctl(&put_args);
         assert!(restored.ctl(&["get", &key]).contains("after"));
-        let ttl = added["ttl_seconds"].as_i64().unwrap();
-        let id = added["ids"][0].as_str().unwrap();
+
+        let ttl = added_leases["ttl_seconds"].as_i64().unwrap();
+        let id = added_leases["ids"][0].as_str().unwrap();
         let lease = restored.ask(&["lease", "timetolive", id]);
         assert_eq!(lease["granted-ttl"].as_i64(), Some(ttl), "{lease}");
     }
 }
-test_each_version!(keys_whose_lease_is_missing_do_not_crash_the_cluster);
+test_each_version!(keys_with_a_missing_lease_do_not_crash_the_cluster);
 
-/// Shows that the defect is real: after etcd's own restore of the same file, the write is fatal.
+/// Confirms that the problem exists: after etcdutl restores the same file, the write crashes etcd.
 #[test]
-fn keys_whose_lease_is_missing_crash_a_cluster_that_etcdutl_restored() {
+fn keys_with_a_missing_lease_crash_a_cluster_restored_by_etcdutl() {
     let version = versions::newest();
     let source = Source::of(version);
-    let place = Backup::without_repository();
-    let file = crafted(&place, &source, |buckets| drop(buckets.remove(b"lease".as_slice())));
-    let members = one_member(&place);
+    let backup = Backup::without_repository();
+    let file = write_modified_snapshot(&backup, &source, |buckets| {
+        drop(buckets.remove(b"lease".as_slice()));
+    });
+
+    let members = one_member(&backup);
     let mut tool = command(version.restorer());
     tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", "m0"]);
     tool.arg("--data-dir").arg(&members[0].data_dir);
     tool.args(["--initial-cluster", &etcdr_tests::etcd::initial_cluster(&members)]);
     tool.args(["--initial-advertise-peer-urls", &members[0].peer]);
     finish(&mut tool, &[]).ok();
+
     let restored = boot(version, members);
     let key = leased_key(&source);
-    let said = restored.ctl_at(
+    let output = restored.ctl_at(
         restored.endpoint(),
         &["--command-timeout=3s", "put", "--ignore-lease", &key, "after"],
     );
-    assert_ne!(said.code, 0, "this etcd takes the write: {said:?}");
+    assert_ne!(output.code, 0, "this etcd takes the write: {output:?}");
     assert!(restored.log().contains("unexpected error from lease Attach"), "{}", restored.log());
 }
 
-fn compaction_markers_above_all_rows_count_for_the_revision(version: &EtcdVersion) {
+fn compact_revision_above_all_records_determines_the_revision(version: &EtcdVersion) {
     let source = Source::of(version);
-    let place = Backup::without_repository();
-    let top = source.load.revision + 5;
-    let marker = RowKey::put(Revision(top), 0).encode();
-    let file = crafted(&place, &source, |buckets| {
-        set(buckets, b"meta", b"finishedCompactRev", &marker);
-        set(buckets, b"meta", b"scheduledCompactRev", &marker);
+    let backup = Backup::without_repository();
+    let compact_revision = source.load.revision + 5;
+    let marker = RowKey::put(Revision(compact_revision), 0).encode();
+    let file = write_modified_snapshot(&backup, &source, |buckets| {
+        put_record(buckets, b"meta", b"finishedCompactRev", &marker);
+        put_record(buckets, b"meta", b"scheduledCompactRev", &marker);
     });
+
     let cases: [(&[&str], i64); 4] = [
-        (&["--bump-revision", "0"], top),
-        (&["--bump-revision", "0", "--rebuild"], top),
-        (&["--bump-revision", "100", "--mark-compacted"], top + 100),
-        (&["--rebuild"], top + 1_000_000_000),
+        (&["--bump-revision", "0"], compact_revision),
+        (&["--bump-revision", "0", "--rebuild"], compact_revision),
+        (&["--bump-revision", "100", "--mark-compacted"], compact_revision + 100),
+        (&["--rebuild"], compact_revision + 1_000_000_000),
     ];
-    for (number, (more, want)) in cases.into_iter().enumerate() {
-        let mut members = one_member(&place);
-        members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
-        let receipt = restore(&place, &["--file", &file], &members, more);
-        assert_eq!(receipt["plan"]["revision"], top, "{more:?}");
+    for (index, (extra_args, expected)) in cases.into_iter().enumerate() {
+        let mut members = one_member(&backup);
+        members[0].data_dir = backup.path(&format!("restored-{index}/m0")).into();
+        let receipt = restore(&backup, &["--file", &file], &members, extra_args);
+        assert_eq!(receipt["plan"]["revision"], compact_revision, "{extra_args:?}");
+
         let restored = boot(version, members);
-        assert_eq!(restored.revision(), want, "{version:?} {more:?}");
+        assert_eq!(restored.revision(), expected, "{version:?} {extra_args:?}");
         restored.ctl(&["put", "/after", "x"]);
-        assert_eq!(restored.revision(), want + 1);
+        assert_eq!(restored.revision(), expected + 1);
         let keys = State::of(&restored).keys.len();
-        assert_eq!(keys, source.state.keys.len() + 1, "{version:?} {more:?}");
+        assert_eq!(keys, source.state.keys.len() + 1, "{version:?} {extra_args:?}");
     }
 }
-test_each_version!(compaction_markers_above_all_rows_count_for_the_revision);
+test_each_version!(compact_revision_above_all_records_determines_the_revision);
 
-fn a_newer_storage_version_is_converted_for_every_target(version: &EtcdVersion) {
+fn newer_storage_version_is_converted_for_every_target_version(version: &EtcdVersion) {
     let source = Source::of(version);
-    let place = Backup::without_repository();
-    let file = crafted(&place, &source, |buckets| {
-        set(buckets, b"meta", b"storageVersion", b"3.7.0");
-        set(buckets, b"cluster", b"clusterVersion", b"3.7.0");
+    let backup = Backup::without_repository();
+    let file = write_modified_snapshot(&backup, &source, |buckets| {
+        put_record(buckets, b"meta", b"storageVersion", b"3.7.0");
+        put_record(buckets, b"cluster", b"clusterVersion", b"3.7.0");
         let downgrade = br#"{"target-version":"3.6.0","enabled":true}"#;
-        set(buckets, b"cluster", b"downgrade", downgrade);
+        put_record(buckets, b"cluster", b"downgrade", downgrade);
     });
-    for (number, how) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
-        let mut members = one_member(&place);
-        members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
+
+    for (index, mode_args) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
+        let mut members = one_member(&backup);
+        members[0].data_dir = backup.path(&format!("restored-{index}/m0")).into();
         let minor = version.minor();
-        let more = [&["--bump-revision", "0", "--target-version", &minor], how].concat();
-        let receipt = restore(&place, &["--file", &file], &members, &more);
+        let extra_args =
+            [&["--bump-revision", "0", "--target-version", &minor], mode_args].concat();
+        let receipt = restore(&backup, &["--file", &file], &members, &extra_args);
         let steps = receipt["plan"]["steps"].to_string();
         assert_eq!(
             steps.contains(wording("restore.convert-storage-version")),
             version.number.1 < 7,
             "{steps}"
         );
+
         let restored = boot(version, members);
         assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
         source.state.assert_same(&State::of(&restored));
         restored.ctl(&["put", "/after", "x"]);
     }
 }
-test_each_version!(a_newer_storage_version_is_converted_for_every_target);
+test_each_version!(newer_storage_version_is_converted_for_every_target_version);
 
 #[test]
-fn an_etcd_that_is_not_known_yet_is_refused_with_a_way_out() {
+fn unknown_etcd_version_is_rejected_with_advice_to_downgrade() {
     let source = Source::of(versions::newest());
-    let place = Backup::without_repository();
+    let backup = Backup::without_repository();
+
     for (bucket, key) in [(&b"meta"[..], &b"storageVersion"[..]), (b"cluster", b"clusterVersion")] {
-        for later in ["3.8.0", "4.0.0"] {
-            let file =
-                crafted(&place, &source, |buckets| set(buckets, bucket, key, later.as_bytes()));
-            for how in [&[][..], &["--rebuild"]] {
-                let said = try_restore(&place, &["--file", &file], &one_member(&place), how);
-                let said = said.ends_with(1).saying(later);
-                assert!(said.stderr.contains("downgrade"), "{}", said.stderr);
-                assert_nothing_restored(&place);
+        for future_version in ["3.8.0", "4.0.0"] {
+            let file = write_modified_snapshot(&backup, &source, |buckets| {
+                put_record(buckets, bucket, key, future_version.as_bytes());
+            });
+            for mode_args in [&[][..], &["--rebuild"]] {
+                let output =
+                    try_restore(&backup, &["--file", &file], &one_member(&backup), mode_args);
+                let output = output.ends_with(1).saying(future_version);
+                assert!(output.stderr.contains("downgrade"), "{}", output.stderr);
+                assert_nothing_restored(&backup);
             }
         }
     }
