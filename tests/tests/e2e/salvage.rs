@@ -18,17 +18,20 @@ use serde_json::Value;
 
 use crate::{hash_of, try_restore};
 
-const DATABASE: &str = "member/snap/db";
-const FIRST_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
-const PAGE: u64 = 4096;
+/// The path of the database, relative to a data directory.
+const DATABASE_PATH: &str = "member/snap/db";
+/// The path of the first WAL segment, relative to a data directory.
+const FIRST_WAL_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
+const PAGE_BYTES: u64 = 4096;
 
 /// Returns flags with which etcd commits its database only when it has to, so that the database
 /// lags behind the WAL.
-fn lagging_database(more: &[&str]) -> Extra {
-    let flags = ["--backend-batch-interval=1h"].iter().chain(more);
+fn lagging_database(extra_flags: &[&str]) -> Extra {
+    let flags = ["--backend-batch-interval=1h"].iter().chain(extra_flags);
     Extra { server_args: flags.map(ToString::to_string).collect(), ..Extra::default() }
 }
 
+/// Writes `count` keys under `/<prefix>/`. Each value starts with `<prefix>-<number>-end`.
 fn put_keys(cluster: &Cluster, prefix: &str, count: usize) {
     let gateway = Gateway::new(cluster.endpoint());
     for number in 0..count {
@@ -42,52 +45,59 @@ fn copy_dir(from: &Path, to: &str) -> PathBuf {
     to.into()
 }
 
+/// Overwrites part of a file in place.
 fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
     File::options().write(true).open(path).unwrap().write_all_at(bytes, offset).unwrap();
 }
 
+/// Replaces the database in a data directory with zeros.
 fn zero_database(dir: &Path) {
-    fs::write(dir.join(DATABASE), [0; 65_536]).unwrap();
+    fs::write(dir.join(DATABASE_PATH), [0; 65_536]).unwrap();
 }
 
-/// Returns the number and the content of the newest meta page.
+/// Returns the page number and the content of the database's newest meta page.
 fn newest_meta(dir: &Path) -> (u64, Meta) {
-    let bytes = fs::read(dir.join(DATABASE)).unwrap();
+    let bytes = fs::read(dir.join(DATABASE_PATH)).unwrap();
     let metas = (0..2).zip(bytes.chunks(4096).map(|page| Meta::parse(page).unwrap()));
     metas.max_by_key(|(_, meta)| meta.txid).unwrap()
 }
 
 /// Simulates a root page that the last transaction never wrote.
 fn zero_root_page(dir: &Path) {
-    overwrite(&dir.join(DATABASE), newest_meta(dir).1.root * PAGE, &[0; 4096]);
+    overwrite(&dir.join(DATABASE_PATH), newest_meta(dir).1.root * PAGE_BYTES, &[0; 4096]);
 }
 
 /// The outcome of a restore without a revision bump.
-struct Restored {
+struct RestoreOutcome {
+    /// The exit code: 0, or 3 if the restore had warnings.
     code: i32,
     receipt: Value,
+    /// The restored member, which has not been started.
     member: MemberAt,
 }
 
-impl Restored {
+impl RestoreOutcome {
+    /// Restores `source` into a new directory, and asserts that the restore succeeds.
     #[track_caller]
-    fn from(place: &Backup, source: &[&str]) -> Self {
-        let parent = tempfile::tempdir_in(place.dir()).unwrap().keep();
+    fn from_source(backup: &Backup, source: &[&str]) -> Self {
+        let parent = tempfile::tempdir_in(backup.dir()).unwrap().keep();
         let member = MemberAt::new("m0", parent.join("m0"));
-        let said =
-            try_restore(place, source, std::slice::from_ref(&member), &["--bump-revision=0"]);
-        assert!(matches!(said.code, 0 | 3), "{source:?}: {} {}", said.code, said.stderr);
+        let output =
+            try_restore(backup, source, std::slice::from_ref(&member), &["--bump-revision=0"]);
+        assert!(matches!(output.code, 0 | 3), "{source:?}: {} {}", output.code, output.stderr);
 
-        let receipt = said.json();
+        let receipt = output.json();
         assert_valid(&receipt);
-        Self { code: said.code, receipt, member }
+        Self { code: output.code, receipt, member }
     }
 
+    /// Restores from the data directory `dir`.
     #[track_caller]
-    fn from_dir(place: &Backup, dir: &Path) -> Self {
-        Self::from(place, &["--file", dir.to_str().unwrap()])
+    fn from_dir(backup: &Backup, dir: &Path) -> Self {
+        Self::from_source(backup, &["--file", dir.to_str().unwrap()])
     }
 
+    /// Returns the `salvage` section of the restore plan.
     fn salvage(&self) -> &Value {
         &self.receipt["plan"]["salvage"]
     }
@@ -96,12 +106,13 @@ impl Restored {
         self.receipt["live_keys"].as_u64().unwrap()
     }
 
-    /// Returns the revision and the HashKV.
-    fn position(&self) -> (i64, (u64, i64)) {
+    /// Returns the revision and the HashKV of the restored database.
+    fn revision_and_hash(&self) -> (i64, (u64, i64)) {
         (self.receipt["plan"]["revision"].as_i64().unwrap(), hash_of(&self.receipt))
     }
 
-    fn codes(&self, level: &str) -> Vec<&str> {
+    /// Returns the codes of the plan's notices at `level`, such as `warning`.
+    fn notice_codes(&self, level: &str) -> Vec<&str> {
         let notices = self.receipt["plan"]["notices"].as_array().unwrap().iter();
         let at_level = notices.filter(|notice| notice["level"] == level);
         at_level.map(|notice| notice["code"].as_str().unwrap()).collect()
@@ -109,6 +120,6 @@ impl Restored {
 }
 
 /// Returns the revision and the HashKV of a running cluster.
-fn position(cluster: &Cluster) -> (i64, (u64, i64)) {
+fn revision_and_hash(cluster: &Cluster) -> (i64, (u64, i64)) {
     (cluster.revision(), cluster.hash_kv(0)[0])
 }

@@ -1,4 +1,4 @@
-//! The stream: what is restored at any moment is what the cluster held then.
+//! The change archive: a point-in-time restore yields exactly the data that the cluster had then.
 
 mod backlog;
 mod deletion;
@@ -28,69 +28,80 @@ use serde_json::{Value, json};
 
 use crate::hash_of;
 
-/// etcd fails a request after 5 s plus two election timeouts, which a very large write can exceed
-/// on a busy host.
+/// An etcd flag that lengthens the request timeout. etcd fails a request after 5 s plus two
+/// election timeouts, which a very large write can exceed on a busy host.
 const LONG_REQUEST_TIMEOUT: &str = "--election-timeout=25000";
 
-/// An agent that archives every second, and takes no snapshots but those of the stream.
-pub(crate) fn streaming(place: &Backup, name: &str, endpoint: &str) -> Agent {
-    let mut agent = Agent::new(place, name, endpoint, "@daily");
+/// Configures an agent that archives changes every second and has no snapshot schedule. The agent
+/// is not started.
+pub(crate) fn streaming(backup: &Backup, name: &str, endpoint: &str) -> Agent {
+    let mut agent = Agent::new(backup, name, endpoint, "@daily");
     agent.config["schedules"] = json!([]);
     agent.config["stream"] = json!({ "enabled": true, "interval": "1s", "prove": "2s" });
     agent.write();
     agent
 }
 
-/// A cluster of one member, and an agent that has begun to archive it; `set` changes its
-/// configuration.
+/// Starts a one-member cluster and an agent, and waits until the agent is archiving. `configure`
+/// adjusts the agent's configuration.
 #[track_caller]
-pub(crate) fn archiving(place: &mut Backup, set: impl FnOnce(&mut Value)) -> (Cluster, [Agent; 1]) {
-    archiving_with(place, Extra::default(), set)
+pub(crate) fn archiving(
+    backup: &mut Backup,
+    configure: impl FnOnce(&mut Value),
+) -> (Cluster, [Agent; 1]) {
+    archiving_with(backup, Extra::default(), configure)
 }
 
-/// Like [`archiving`], with more settings for etcd.
+/// Like [`archiving`], but with extra settings for etcd.
 #[track_caller]
 fn archiving_with(
-    place: &mut Backup,
+    backup: &mut Backup,
     extra: Extra,
-    set: impl FnOnce(&mut Value),
+    configure: impl FnOnce(&mut Value),
 ) -> (Cluster, [Agent; 1]) {
-    let dir = PathBuf::from(place.path("live"));
+    let dir = PathBuf::from(backup.path("live"));
     let cluster = Cluster::new_with(versions::newest(), 1, &dir, extra);
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let mut agents = [streaming(place, "one", cluster.endpoint())];
-    set(&mut agents[0].config);
+    backup.watch(&cluster);
+
+    let mut agents = [streaming(backup, "one", cluster.endpoint())];
+    configure(&mut agents[0].config);
     agents[0].write();
-    agents[0].start(place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
+
+    agents[0].start(backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
     (cluster, agents)
 }
 
-/// The last revision that an agent knows to be archived; none while it does not answer.
-pub(crate) fn durable(agent: &Agent) -> Option<i64> {
-    (agent.get("/status.json").0 == 200).then(|| agent.status()["stream"]["durable"].as_i64())?
+/// Returns the last revision that the agent reports as archived, or `None` if the agent is
+/// unreachable or reports no revision.
+pub(crate) fn durable_revision(agent: &Agent) -> Option<i64> {
+    if agent.get("/status.json").0 != 200 {
+        return None;
+    }
+    agent.status()["stream"]["durable"].as_i64()
 }
 
-/// Whether an agent knows that it is the one that writes the stream.
-pub(crate) fn writes(agent: &Agent) -> bool {
-    durable(agent).is_some() && agent.status()["stream"]["writes"] == true
+/// Returns `true` if the agent reports that it is the agent that writes the change archive.
+pub(crate) fn is_writer(agent: &Agent) -> bool {
+    durable_revision(agent).is_some() && agent.status()["stream"]["writes"] == true
 }
 
-/// Waits until all that the cluster has is archived.
+/// Waits until an agent has archived the cluster's current revision, and returns that revision.
 #[track_caller]
 pub(crate) fn archived(cluster: &Cluster, agents: &[Agent]) -> i64 {
     let revision = cluster.revision();
+    let has_archived = |agent| durable_revision(agent).is_some_and(|durable| durable >= revision);
     until(
         &format!("revision {revision} is archived"),
-        || agents.iter().any(|agent| durable(agent).is_some_and(|durable| durable >= revision)),
+        || agents.iter().any(has_archived),
         || agents.iter().map(Agent::said).collect(),
     );
     revision
 }
 
-/// Waits until the agent has completed a round of archiving that started after this call. By then
-/// it knows of any earlier compaction.
+/// Waits until the agent has completed a round of archiving that started after this call. By then,
+/// the agent has detected any earlier compaction.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 #[track_caller]
 pub(crate) fn wait_for_next_flush(agent: &Agent) {
@@ -102,8 +113,8 @@ pub(crate) fn wait_for_next_flush(agent: &Agent) {
     until("the next flush", || complete_until() > Some(now), || agent.said());
 }
 
-/// Returns whether a cluster that is compacted up to its current revision can still hash it, and
-/// records a skip if not. etcd 3.4.23 cannot, so a snapshot taken then has a warning.
+/// Returns `true` if a cluster that is compacted up to its current revision can still hash that
+/// revision, and records a skip if not. etcd 3.4.23 cannot, so its snapshots then have a warning.
 fn can_hash_compacted_revision(cluster: &Cluster) -> bool {
     let revision = cluster.revision().to_string();
     let output = cluster.ctl_at(cluster.endpoint(), &["endpoint", "hashkv", "--rev", &revision]);
@@ -113,10 +124,11 @@ fn can_hash_compacted_revision(cluster: &Cluster) -> bool {
     output.code == 0
 }
 
-/// The name of a second that begins after all that was done, and ends before what comes next.
+/// Returns a point in time, as `@<timestamp>`, that lies after all earlier changes and before all
+/// later ones. Sleeps through a whole second to guarantee this.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 pub(crate) fn in_a_second() -> String {
-    // The agent dates a change when it receives it, slightly after etcd has acknowledged it.
+    // The agent timestamps a change on receipt, slightly after etcd has acknowledged the change.
     sleep(Duration::from_millis(100));
     next_second();
     let name = chrono::Utc::now().format("@%Y-%m-%dT%H:%M:%SZ").to_string();
@@ -124,40 +136,50 @@ pub(crate) fn in_a_second() -> String {
     name
 }
 
-/// Restores a moment as it was, and gives its receipt.
+/// Restores `source` to `restored/<target_name>` without a revision bump, and returns the receipt.
 #[track_caller]
-pub(crate) fn restored(place: &Backup, name: &str, to: &str) -> Value {
-    let dir = place.path(&format!("restored/{to}"));
+pub(crate) fn restored(backup: &Backup, source: &str, target_name: &str) -> Value {
+    let dir = backup.path(&format!("restored/{target_name}"));
     let peer = "m0=http://127.0.0.1:2380";
     let flags = ["--name", "m0", "--initial-cluster", peer, "--bump-revision", "0"];
-    place.json(&[&["restore", name, "--data-dir", &dir], &flags[..]].concat())
+    backup.json(&[&["restore", source, "--data-dir", &dir], &flags[..]].concat())
 }
 
-/// A lease of half an hour.
+/// Grants a 30-minute lease, and returns the `--lease` flag that attaches a key to it.
 pub(crate) fn lease(cluster: &Cluster) -> String {
-    lease_of(cluster, 1800)
+    grant_lease_with_ttl(cluster, 1800)
 }
 
-/// A lease of so many seconds.
-pub(crate) fn lease_of(cluster: &Cluster, seconds: u32) -> String {
-    let said = cluster.ctl(&["lease", "grant", &seconds.to_string()]);
-    format!("--lease={}", said.split_whitespace().nth(1).unwrap())
+/// Grants a lease with a TTL of `seconds`, and returns the `--lease` flag for `etcdctl put`.
+pub(crate) fn grant_lease_with_ttl(cluster: &Cluster, seconds: u32) -> String {
+    let output = cluster.ctl(&["lease", "grant", &seconds.to_string()]);
+    format!("--lease={}", output.split_whitespace().nth(1).unwrap())
 }
 
-/// Seconds that the leases of a moment were granted for, and how many there are of each.
+/// Exports the recovery point `source`, and counts its leases by their TTL in seconds.
 #[track_caller]
-pub(crate) fn lasting(place: &Backup, name: &str, to: &str) -> BTreeMap<i64, u64> {
-    let file = place.path(&format!("{to}.db"));
-    place.run(&["snapshot", "export", name, &file]).ok();
-    let inspected = place.json(&["inspect", &file]);
+pub(crate) fn lease_counts_by_ttl(
+    backup: &Backup,
+    source: &str,
+    target_name: &str,
+) -> BTreeMap<i64, u64> {
+    let file = backup.path(&format!("{target_name}.db"));
+    backup.run(&["snapshot", "export", source, &file]).ok();
+    let inspected = backup.json(&["inspect", &file]);
     let leases = inspected["leases"]["by_ttl"].as_array().unwrap();
-    let told = |one: &Value| Some((one["ttl_seconds"].as_i64()?, one["count"].as_u64()?));
-    leases.iter().filter_map(told).collect()
+    let ttl_and_count =
+        |entry: &Value| Some((entry["ttl_seconds"].as_i64()?, entry["count"].as_u64()?));
+    leases.iter().filter_map(ttl_and_count).collect()
 }
 
-/// Changes of all kinds; gives the hash at some revisions.
-pub(crate) fn change(cluster: &Cluster, rng: &mut Rng, rounds: usize) -> BTreeMap<i64, (u64, i64)> {
-    let mut seen = BTreeMap::new();
+/// Sends `rounds` random puts, deletes, transactions and leased puts. Returns the cluster's HashKV
+/// at a random sample of the revisions.
+pub(crate) fn write_changes(
+    cluster: &Cluster,
+    rng: &mut Rng,
+    rounds: usize,
+) -> BTreeMap<i64, (u64, i64)> {
+    let mut hashes = BTreeMap::new();
     for round in 0..rounds {
         let key = format!("/k/{}", rng.below(20));
         match rng.below(5) {
@@ -171,141 +193,162 @@ pub(crate) fn change(cluster: &Cluster, rng: &mut Rng, rounds: usize) -> BTreeMa
         }
         if rng.below(4) == 0 {
             let revision = cluster.revision();
-            seen.insert(revision, cluster.hash_kv(revision)[0]);
+            hashes.insert(revision, cluster.hash_kv(revision)[0]);
         }
     }
-    seen
+    hashes
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn every_revision_is_restored_as_the_cluster_held_it() {
     for version in versions::versions() {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+        let mut backup = Backup::new();
+        let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
         write(&cluster, 3, 6);
-        place.watch(&cluster);
-        let mut agents = [streaming(&place, "one", cluster.endpoint())];
-        agents[0].start(&place);
-        until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
+        backup.watch(&cluster);
+        let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+        agents[0].start(&backup);
+        until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+
         let mut rng = Rng(11);
-        let mut seen = change(&cluster, &mut rng, 25);
+        let mut hashes = write_changes(&cluster, &mut rng, 25);
         archived(&cluster, &agents);
-        // It goes on where it was, also after a kill.
+
+        // The agent resumes where it stopped, even after it is killed.
         agents[0].kill();
-        seen.extend(change(&cluster, &mut rng, 10));
-        agents[0].start(&place);
-        seen.extend(change(&cluster, &mut rng, 10));
-        // What a compaction takes away is not restored either, from the next comparison on.
-        let known = archived(&cluster, &agents);
-        seen.remove(&known);
-        cluster.ctl(&["compaction", &(known - 10).to_string()]);
+        hashes.extend(write_changes(&cluster, &mut rng, 10));
+        agents[0].start(&backup);
+        hashes.extend(write_changes(&cluster, &mut rng, 10));
+
+        // Once the agent has detected a compaction, restores omit the compacted revisions too.
+        let last_archived = archived(&cluster, &agents);
+        hashes.remove(&last_archived);
+        cluster.ctl(&["compaction", &(last_archived - 10).to_string()]);
         wait_for_next_flush(&agents[0]);
         cluster.ctl(&["put", "/after", "it"]);
         archived(&cluster, &agents);
         // Longer than `stream.prove`, so that the next segment has a hash.
         sleep(Duration::from_secs(2));
         wait_for_next_flush(&agents[0]);
-        seen.extend(change(&cluster, &mut rng, 10));
+
+        hashes.extend(write_changes(&cluster, &mut rng, 10));
         let last = archived(&cluster, &agents);
-        seen.insert(last, cluster.hash_kv(last)[0]);
-        // An agent that starts looks at what is there.
-        let known = || agents[0].status()["stream"]["periods"][0]["kind"] == "changes";
-        until("its page knows what is archived", known, || agents[0].said());
-        for (revision, live) in &seen {
-            let receipt = restored(&place, &format!("@r{revision}"), &revision.to_string());
-            assert_eq!(hash_of(&receipt), *live, "{} at {revision}", version.text());
+        hashes.insert(last, cluster.hash_kv(last)[0]);
+
+        // A restarted agent reads the existing change archive and lists it in its status.
+        let lists_changes = || agents[0].status()["stream"]["periods"][0]["kind"] == "changes";
+        until("its page knows what is archived", lists_changes, || agents[0].said());
+
+        for (revision, live_hash) in &hashes {
+            let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
+            assert_eq!(hash_of(&receipt), *live_hash, "{} at {revision}", version.text());
         }
-        let now = restored(&place, "now", "now");
-        assert_eq!(hash_of(&now), seen[&last]);
+
+        let now = restored(&backup, "now", "now");
+        assert_eq!(hash_of(&now), hashes[&last]);
         assert!(now["dangling_leases"].is_null(), "the stream has the leases: {now}");
-        let mut leases = lasting(&place, "now", "leases");
+
+        let mut leases = lease_counts_by_ttl(&backup, "now", "leases");
         assert!(leases.remove(&1800).is_some());
         assert_eq!(leases, BTreeMap::from([(3600, 1), (4200, 1), (4800, 1)]));
-        let parts = place.json(&["stream", "status"]);
-        assert_eq!(parts["parts"].as_array().unwrap().len(), 1, "{parts}");
+
+        let status = backup.json(&["stream", "status"]);
+        assert_eq!(status["parts"].as_array().unwrap().len(), 1, "{status}");
     }
 }
 
 #[test]
-fn a_moment_is_exact_or_refused_with_the_nearest() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn restore_is_exact_or_fails_with_nearest_recovery_point() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "old"]);
     cluster.ctl(&["compaction", "2"]);
     if !can_hash_compacted_revision(&cluster) {
         return;
     }
-    place.watch(&cluster);
-    place.save();
-    // Without a stream, the snapshot before it is meant, and that is said.
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0", "--dry-run"];
-    let restore =
-        |name: &str, more: &[&str]| place.run(&[&["restore", name], &flags[..], more].concat());
+    backup.watch(&cluster);
+    backup.save();
+
+    // Without a change archive, a revision resolves to the preceding snapshot, with a notice.
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--dry-run"];
+    let restore = |name: &str, extra_args: &[&str]| {
+        backup.run(&[&["restore", name], &flags[..], extra_args].concat())
+    };
     restore("@r900", &["-o", "json"]).ok().with_notice("pitr.not_archived");
-    let mut agents = [streaming(&place, "one", cluster.endpoint())];
-    agents[0].start(&place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
+
+    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    agents[0].start(&backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
     sleep(Duration::from_secs(1));
     cluster.ctl(&["put", "/a", "good"]);
     archived(&cluster, &agents);
-    let good = in_a_second();
+    let good_time = in_a_second();
     cluster.ctl(&["put", "/a", "bad"]);
     let last = archived(&cluster, &agents);
-    let said = restore(&good, &["-o", "json"]).ok();
-    said.with_notice("pitr.next_change").with_notice("restore.build_time");
-    let at = |name: &str| restored(&place, name, name.trim_start_matches('@'))["plan"].clone();
-    assert_eq!(at(&good)["revision"], last - 1);
-    assert_eq!(at(&format!("@r{last}"))["revision"], last);
-    // What is not there is refused, and where to go instead is said.
+
+    let output = restore(&good_time, &["-o", "json"]).ok();
+    output.with_notice("pitr.next_change").with_notice("restore.build_time");
+    let plan_at =
+        |name: &str| restored(&backup, name, name.trim_start_matches('@'))["plan"].clone();
+    assert_eq!(plan_at(&good_time)["revision"], last - 1);
+    assert_eq!(plan_at(&format!("@r{last}"))["revision"], last);
+
+    // A revision outside the change archive is rejected, and the error suggests an alternative.
     restore(&format!("@r{}", last + 5), &[]).ends_with(21).saying(&format!("@r{last}"));
     restore("@r1", &[]).ends_with(21).saying("--snapshot-only");
     restore(&format!("@r{}", last + 5), &["--snapshot-only"]).ok();
-    // The file is one that the official tools take.
-    let file = place.path("then.db");
-    let written = place.json(&["snapshot", "export", &format!("@r{last}"), &file]);
-    assert_eq!(written["revision"], last);
+
+    // etcd's own tools accept an exported point in time.
+    let file = backup.path("then.db");
+    let export = backup.json(&["snapshot", "export", &format!("@r{last}"), &file]);
+    assert_eq!(export["revision"], last);
     let status = process::run(
         &cluster.version.restorer(),
         &["snapshot", "status", &file, "--write-out=json"],
     );
     assert_eq!(status.ok().json()["revision"], last);
-    // Nothing is archived of a quiet time: a later snapshot shows that it was one.
-    let quiet = in_a_second();
-    restore(&quiet, &[]).ends_with(21);
-    place.save();
-    assert_eq!(at(&quiet)["revision"], last);
+
+    // An idle period leaves no trace in the archive. Only a later snapshot shows that it was idle.
+    let quiet_time = in_a_second();
+    restore(&quiet_time, &[]).ends_with(21);
+    backup.save();
+    assert_eq!(plan_at(&quiet_time)["revision"], last);
 }
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn agents_follow_one_another_and_lose_nothing() {
-    let mut place = Backup::new();
-    let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
+fn agents_take_over_archiving_without_losing_changes() {
+    let mut backup = Backup::new();
+    let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     let mut agents: Vec<Agent> = cluster
         .endpoints
         .iter()
         .enumerate()
-        .map(|(n, endpoint)| streaming(&place, &format!("a{n}"), endpoint))
+        .map(|(n, endpoint)| streaming(&backup, &format!("a{n}"), endpoint))
         .collect();
-    agents.iter_mut().for_each(|agent| agent.start(&place));
+    agents.iter_mut().for_each(|agent| agent.start(&backup));
     archived(&cluster, &agents);
-    let (mut rng, mut seen) = (Rng(29), BTreeMap::new());
+
+    let mut rng = Rng(29);
+    let mut hashes = BTreeMap::new();
     let rounds: usize = std::env::var("ETCDR_TEST_ROUNDS").map_or(3, |n| n.parse().unwrap());
     for round in 0..rounds {
-        seen.extend(change(&cluster, &mut rng, 12));
+        hashes.extend(write_changes(&cluster, &mut rng, 12));
         let victim = round % agents.len();
         agents[victim].kill();
-        seen.extend(change(&cluster, &mut rng, 12));
+        hashes.extend(write_changes(&cluster, &mut rng, 12));
         archived(&cluster, &agents);
-        agents[victim].start(&place);
+        agents[victim].start(&backup);
     }
-    // They started at once, and each tried the store: none takes another's trial for a fault.
-    let all: String = agents.iter().map(Agent::said).collect();
-    assert!(!all.contains(wording("log.single-agent-only")), "{all}");
-    // A member dies, and its agent has nothing to read.
+
+    // The agents probed the storage concurrently. None may mistake another's probe for a fault.
+    let logs: String = agents.iter().map(Agent::said).collect();
+    assert!(!logs.contains(wording("log.single-agent-only")), "{logs}");
+
+    // Archiving continues when a member dies and its agent has nothing to read.
     cluster.kill_member(2);
     let endpoint = cluster.endpoint().to_owned();
     for n in 0..20 {
@@ -315,181 +358,204 @@ fn agents_follow_one_another_and_lose_nothing() {
     let last = cluster.ask_at(&endpoint, &["get", "/a"])["header"]["revision"].as_i64().unwrap();
     until(
         "all of it is archived",
-        || agents.iter().any(|agent| durable(agent) >= Some(last)),
+        || agents.iter().any(|agent| durable_revision(agent) >= Some(last)),
         || agents.iter().map(Agent::said).collect(),
     );
-    for (revision, live) in &seen {
-        let receipt = restored(&place, &format!("@r{revision}"), &revision.to_string());
-        let parts = || place.run(&["stream", "status"]).stdout_text();
-        assert_eq!(hash_of(&receipt), *live, "at {revision}: {}", parts());
+
+    for (revision, live_hash) in &hashes {
+        let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
+        let status = || backup.run(&["stream", "status"]).stdout_text();
+        assert_eq!(hash_of(&receipt), *live_hash, "at {revision}: {}", status());
     }
 }
 
-/// The cluster anew from a snapshot, as the official tool restores it. With the same names,
-/// addresses and token, etcd gives it the same id.
-pub(crate) fn restored_by_etcdutl(cluster: Cluster, file: &str) -> Cluster {
+/// Stops a one-member cluster, restores it from the snapshot `file` with etcd's own tool, and
+/// starts it again. The cluster keeps its ID, because its names, addresses and token are unchanged.
+pub(crate) fn restore_with_etcdutl(cluster: Cluster, file: &str) -> Cluster {
     let members = cluster.members.clone();
     drop(cluster);
     next_second();
     let MemberAt { name, data_dir, peer, .. } = &members[0];
-    let (data, initial) = (data_dir.display().to_string(), format!("{name}={peer}"));
+
+    let data_path = data_dir.display().to_string();
+    let initial_cluster = format!("{name}={peer}");
     std::fs::remove_dir_all(data_dir).unwrap();
-    let mut flags = vec!["snapshot", "restore", file, "--data-dir", &data, "--name", name];
-    flags.extend(["--initial-cluster", &initial, "--initial-advertise-peer-urls", peer]);
+
+    let mut flags = vec!["snapshot", "restore", file, "--data-dir", &data_path, "--name", name];
+    flags.extend(["--initial-cluster", &initial_cluster, "--initial-advertise-peer-urls", peer]);
     process::run(&versions::newest().restorer(), &flags).ok();
     Cluster::boot(versions::newest(), members, Extra::default())
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_cluster_that_went_back_begins_a_history_and_the_old_one_stays() {
-    let mut place = Backup::new();
-    let dir = PathBuf::from(place.path("live"));
+fn rollback_starts_new_timeline_and_keeps_old_one() {
+    let mut backup = Backup::new();
+    let dir = PathBuf::from(backup.path("live"));
     let cluster = Cluster::new(versions::newest(), 1, &dir);
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let early = place.save();
-    let file = place.path("early.db");
-    place.run(&["snapshot", "export", &early, &file]).ok();
-    let mut agents = [streaming(&place, "one", cluster.endpoint())];
-    agents[0].start(&place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
+    backup.watch(&cluster);
+    let early = backup.save();
+    let file = backup.path("early.db");
+    backup.run(&["snapshot", "export", &early, &file]).ok();
+
+    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    agents[0].start(&backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
     (0..20).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
-    let old = archived(&cluster, &agents);
-    let old_hash = cluster.hash_kv(old)[0];
-    let then = in_a_second();
+    let old_revision = archived(&cluster, &agents);
+    let old_hash = cluster.hash_kv(old_revision)[0];
+    let old_time = in_a_second();
     cluster.ctl(&["put", "/a", "later"]);
     archived(&cluster, &agents);
 
-    let cluster = restored_by_etcdutl(cluster, &file);
-    // It is further than before when the agent sees it again: only the rows tell.
+    let cluster = restore_with_etcdutl(cluster, &file);
+    // When the agent reconnects, the cluster is already past its old revision, so only its records
+    // reveal the rollback.
     agents[0].kill();
     (0..40).for_each(|n| drop(cluster.ctl(&["put", "/b", &n.to_string()])));
-    assert!(cluster.revision() > old);
+    assert!(cluster.revision() > old_revision);
     agents[0].config["etcd"]["endpoint"] = cluster.endpoint().into();
     agents[0].write();
-    agents[0].start(&place);
-    let histories = || place.json(&["stream", "status"])["parts"].as_array().unwrap().len();
+    agents[0].start(&backup);
+
+    let timeline_count = || backup.json(&["stream", "status"])["parts"].as_array().unwrap().len();
     cluster.ctl(&["put", "/b", "new"]);
-    until("a second history", || histories() == 2, || agents[0].said());
-    let new = archived(&cluster, &agents);
-    let receipt = restored(&place, &format!("@r{new}"), "new");
-    assert_eq!(hash_of(&receipt), cluster.hash_kv(new)[0]);
-    // What was before the restore is there, by its time.
-    assert_eq!(hash_of(&restored(&place, &then, "then")), old_hash);
+    until("a second history", || timeline_count() == 2, || agents[0].said());
+    let new_revision = archived(&cluster, &agents);
+    let receipt = restored(&backup, &format!("@r{new_revision}"), "new");
+    assert_eq!(hash_of(&receipt), cluster.hash_kv(new_revision)[0]);
+
+    // The state before the rollback can still be restored by time.
+    assert_eq!(hash_of(&restored(&backup, &old_time, "then")), old_hash);
 }
 
-/// Keys of segments in the repository, of one kind.
-pub(crate) fn segments(place: &Backup, kind: &str) -> Vec<String> {
-    let part = format!("/deltas/{kind}/");
-    // What an agent is writing has another end.
-    let whole =
-        |key: &String| key.contains(&part) && key.trim_end_matches(".age").ends_with(".zst");
-    place.objects().into_iter().filter(whole).collect()
+/// Returns the object keys of the segments of one kind: `live` (short) or `packs` (merged).
+pub(crate) fn segments(backup: &Backup, kind: &str) -> Vec<String> {
+    let directory = format!("/deltas/{kind}/");
+    // A segment that an agent is still writing has a different suffix.
+    let is_complete_segment =
+        |key: &String| key.contains(&directory) && key.trim_end_matches(".age").ends_with(".zst");
+    backup.objects().into_iter().filter(is_complete_segment).collect()
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn short_segments_are_packed_and_damage_is_no_moment() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |config| {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |config| {
         config["stream"]["pack"] = "3s".into();
     });
-    // With compactions under way, as Kubernetes asks for them.
+
+    // Compactions run between the writes, as they do in Kubernetes.
     let mut rng = Rng(5);
-    let packed = || segments(&place, "packs").len();
-    let mut changes = || {
-        drop(change(&cluster, &mut rng, 8));
+    let pack_count = || segments(&backup, "packs").len();
+    let mut write_and_compact = || {
+        drop(write_changes(&cluster, &mut rng, 8));
         cluster.ctl(&["compaction", &(cluster.revision() - 3).to_string()]);
     };
     until(
         "three packs",
         || {
-            changes();
-            packed() >= 3
+            write_and_compact();
+            pack_count() >= 3
         },
         || agents[0].said(),
     );
+
     let last = archived(&cluster, &agents);
-    let first = segments(&place, "packs")[0].clone();
-    let is_live = |key: &String| key.rsplit('/').next() == first.rsplit('/').next();
-    assert!(!segments(&place, "live").iter().any(is_live), "{:?}", place.objects());
-    // The restore compares HashKV with what the member said, and ends otherwise.
-    let receipt = restored(&place, "now", "now");
+    let first_pack = segments(&backup, "packs")[0].clone();
+    let is_merged_into_first =
+        |key: &String| key.rsplit('/').next() == first_pack.rsplit('/').next();
+    assert!(!segments(&backup, "live").iter().any(is_merged_into_first), "{:?}", backup.objects());
+
+    // The restore fails unless its HashKV matches the hash that the member reported.
+    let receipt = restored(&backup, "now", "now");
     assert_eq!(receipt["plan"]["revision"], last);
-    place.run(&["audit", "--level", "content"]).ok();
-    place.run(&["prune", "--keep-last", "1", "--dry-run"]).ok();
+    backup.run(&["audit", "--level", "content"]).ok();
+    backup.run(&["prune", "--keep-last", "1", "--dry-run"]).ok();
 
     agents[0].kill();
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0"];
-    let restore = || place.run(&[&["restore", "now"], &flags[..]].concat());
-    let file = place.object(&segments(&place, "packs")[1]);
-    let sound = std::fs::read(&file).unwrap();
-    let mut bad = sound.clone();
-    let middle = bad.len() - 40;
-    bad[middle] ^= 1;
-    std::fs::write(&file, bad).unwrap();
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0"];
+    let restore = || backup.run(&[&["restore", "now"], &flags[..]].concat());
+
+    let file = backup.object(&segments(&backup, "packs")[1]);
+    let intact = std::fs::read(&file).unwrap();
+    let mut corrupt = intact.clone();
+    let offset = corrupt.len() - 40;
+    corrupt[offset] ^= 1;
+    std::fs::write(&file, corrupt).unwrap();
     restore().ends_with(20);
+
     std::fs::remove_file(&file).unwrap();
     restore().ends_with(21).saying(wording("pitr.nearest"));
-    assert!(!PathBuf::from(place.path("d")).exists());
-    std::fs::write(&file, sound).unwrap();
-    let done = restore();
-    assert!(matches!(done.code, 0 | 3), "{}", done.stderr);
+    assert!(!PathBuf::from(backup.path("d")).exists());
+
+    std::fs::write(&file, intact).unwrap();
+    let output = restore();
+    assert!(matches!(output.code, 0 | 3), "{}", output.stderr);
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn what_is_too_much_at_once_is_in_a_new_snapshot() {
-    let mut place = Backup::new();
-    let (cluster, agents) = archiving(&mut place, |config| {
+    let mut backup = Backup::new();
+    let (cluster, agents) = archiving(&mut backup, |config| {
         config["stream"]["memory"] = "100KiB".into();
     });
+
     cluster.ctl_with(&["put", "/large"], &Rng(1).bytes(300_000));
     let last = archived(&cluster, &agents);
     agents[0].says(wording("stream.buffer-full"));
-    assert_eq!(hash_of(&restored(&place, "now", "now")), cluster.hash_kv(last)[0]);
-    let parts = place.json(&["stream", "status"]);
-    assert_eq!(parts["parts"].as_array().unwrap().len(), 2, "{parts}");
+    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    let status = backup.json(&["stream", "status"]);
+    assert_eq!(status["parts"].as_array().unwrap().len(), 2, "{status}");
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_gap_is_closed_by_the_snapshot_after_it_as_far_as_history_goes() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn later_snapshot_covers_gap_back_to_its_compact_revision() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     cluster.ctl(&["put", "/a", "2"]);
     archived(&cluster, &agents);
     agents[0].kill();
-    let (mut rng, mut seen) = (Rng(7), BTreeMap::new());
-    drop(change(&cluster, &mut rng, 10));
+
+    let mut rng = Rng(7);
+    let mut hashes = BTreeMap::new();
+    drop(write_changes(&cluster, &mut rng, 10));
     let compacted = cluster.revision();
     cluster.ctl(&["compaction", &compacted.to_string()]);
-    while seen.len() < 3 {
-        seen.extend(change(&cluster, &mut rng, 10));
+    while hashes.len() < 3 {
+        hashes.extend(write_changes(&cluster, &mut rng, 10));
     }
     cluster.ctl(&["put", "/last", "1"]);
-    agents[0].start(&place);
-    let histories = || place.json(&["stream", "status"])["parts"].as_array().unwrap().len();
-    until("a second history", || histories() == 2, || agents[0].said());
+
+    agents[0].start(&backup);
+    let timeline_count = || backup.json(&["stream", "status"])["parts"].as_array().unwrap().len();
+    until("a second history", || timeline_count() == 2, || agents[0].said());
     cluster.ctl(&["put", "/a", "3"]);
     archived(&cluster, &agents);
-    for (revision, live) in &seen {
-        let receipt = restored(&place, &format!("@r{revision}"), &revision.to_string());
-        assert_eq!(hash_of(&receipt), *live, "at {revision}");
+
+    for (revision, live_hash) in &hashes {
+        let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
+        assert_eq!(hash_of(&receipt), *live_hash, "at {revision}");
     }
-    restored(&place, &format!("@r{compacted}"), "compacted");
+
+    restored(&backup, &format!("@r{compacted}"), "compacted");
     let before = format!("@r{}", compacted - 1);
-    let refused = place.run(&["restore", &before, "--data-dir", &place.path("d"), "--name", "m0"]);
-    refused.ends_with(21).saying(&wording_with("pitr.nearest-two", &[&compacted]));
-    let periods = place.json(&["timeline"])["periods"].clone();
+    let output = backup.run(&["restore", &before, "--data-dir", &backup.path("d"), "--name", "m0"]);
+    output.ends_with(21).saying(&wording_with("pitr.nearest-two", &[&compacted]));
+
+    let periods = backup.json(&["timeline"])["periods"].clone();
     let gap = periods.as_array().unwrap().iter().find(|period| period["kind"] == "gap");
     let gap = gap.unwrap_or_else(|| panic!("{periods:#}"));
     assert_eq!(gap["first"], compacted, "{periods:#}");
-    assert!(gap["last"].as_i64() >= seen.keys().next_back().copied(), "{periods:#}");
-    let shown = place.run(&["timeline"]).ok().stdout_text();
-    assert!(shown.contains(wording("timeline.by-revision-only")), "{shown}");
-    let name = format!("@r{}", seen.keys().next_back().unwrap());
-    place.run(&["verify", &name]).ok().saying(wording("pitr.later-snapshot"));
-    place.run(&["drill", &name]).ok();
+    assert!(gap["last"].as_i64() >= hashes.keys().next_back().copied(), "{periods:#}");
+    let text = backup.run(&["timeline"]).ok().stdout_text();
+    assert!(text.contains(wording("timeline.by-revision-only")), "{text}");
+
+    let name = format!("@r{}", hashes.keys().next_back().unwrap());
+    backup.run(&["verify", &name]).ok().saying(wording("pitr.later-snapshot"));
+    backup.run(&["drill", &name]).ok();
 }

@@ -1,4 +1,4 @@
-//! Salvage in the life of a cluster: leader changes, restores and purged WAL segments.
+//! Salvage after events in a cluster's life: leader changes, restores and purged WAL segments.
 
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::{Cluster, Extra, MemberAt, initial_cluster};
@@ -10,17 +10,19 @@ use etcdr_tests::wording::wording;
 use serde_json::json;
 
 use super::{
-    FIRST_SEGMENT, Restored, copy_dir, lagging_database, position, put_keys, zero_database,
+    FIRST_WAL_SEGMENT, RestoreOutcome, copy_dir, lagging_database, put_keys, revision_and_hash,
+    zero_database,
 };
-use crate::stream::{archived, durable, streaming};
+use crate::stream::{archived, durable_revision, streaming};
 use crate::{assert_nothing_restored, boot, one_member, try_restore};
 
-/// Returns the killed members, the former leader first. Its WAL ends with an uncommitted put.
-fn lose_leader_with_uncommitted_entry(version: &EtcdVersion, place: &Backup) -> Vec<MemberAt> {
+/// Kills a three-member cluster so that the leader's WAL ends with an uncommitted put. Returns the
+/// members, with the former leader first.
+fn lose_leader_with_uncommitted_entry(version: &EtcdVersion, backup: &Backup) -> Vec<MemberAt> {
     // The leader must not step down before it has logged the put.
-    let patient =
+    let slow_elections =
         Extra { server_args: vec!["--election-timeout=3000".to_owned()], ..Extra::default() };
-    let mut cluster = Cluster::new_with(version, 3, place.dir(), patient);
+    let mut cluster = Cluster::new_with(version, 3, backup.dir(), slow_elections);
     put_keys(&cluster, "before", 10);
     let leader = (0..3).find(|n| cluster.metric(*n, "etcd_server_is_leader", &[]) > 0.5).unwrap();
 
@@ -35,55 +37,55 @@ fn lose_leader_with_uncommitted_entry(version: &EtcdVersion, place: &Backup) -> 
 
 #[test]
 #[ignore = "extended: three elections"]
-fn a_new_leader_overwrites_entries_and_the_backups_reveal_it() {
+fn backups_reveal_entries_overwritten_by_new_leader() {
     let version = versions::newest();
-    let mut place = Backup::new();
-    let members = lose_leader_with_uncommitted_entry(version, &place);
-    let stale = copy_dir(&members[0].data_dir, &place.path("stale"));
+    let mut backup = Backup::new();
+    let members = lose_leader_with_uncommitted_entry(version, &backup);
+    let stale_dir = copy_dir(&members[0].data_dir, &backup.path("stale"));
 
-    // Without a backup, the entry may have been acknowledged.
-    let alone = Restored::from_dir(&place, &stale);
-    assert_eq!((alone.code, alone.live_keys()), (0, 11));
-    assert!(alone.codes("note").contains(&"salvage.uncommitted"));
+    // Without a backup to compare with, the put may have been acknowledged, so it is restored.
+    let without_backup = RestoreOutcome::from_dir(&backup, &stale_dir);
+    assert_eq!((without_backup.code, without_backup.live_keys()), (0, 11));
+    assert!(without_backup.notice_codes("note").contains(&"salvage.uncommitted"));
 
     let majority = boot(version, members[1..].to_vec());
-    place.watch(&majority);
-    let mut agents = [streaming(&place, "one", majority.endpoint())];
-    agents[0].start(&place);
-    until("an archive", || durable(&agents[0]).is_some(), || agents[0].said());
+    backup.watch(&majority);
+    let mut agents = [streaming(&backup, "one", majority.endpoint())];
+    agents[0].start(&backup);
+    until("an archive", || durable_revision(&agents[0]).is_some(), || agents[0].said());
     put_keys(&majority, "after", 5);
     archived(&majority, &agents);
     agents[0].kill();
 
-    for backup in ["the change archive", "a snapshot"] {
-        let restored = Restored::from_dir(&place, &stale);
-        assert_eq!(restored.salvage()["stop"]["reason"], "overwritten", "{backup}");
+    for backup_kind in ["the change archive", "a snapshot"] {
+        let restored = RestoreOutcome::from_dir(&backup, &stale_dir);
+        assert_eq!(restored.salvage()["stop"]["reason"], "overwritten", "{backup_kind}");
         assert_eq!(
-            restored.codes("warning"),
+            restored.notice_codes("warning"),
             ["salvage.stopped", "salvage.backup_newer"],
-            "{backup}"
+            "{backup_kind}"
         );
-        assert!(restored.live_keys() <= 10, "{backup}");
-        // The old leader is unreachable, which is a warning.
-        place.run(&["snapshot", "save"]).ends_with(3);
+        assert!(restored.live_keys() <= 10, "{backup_kind}");
+        // The save warns that the old leader is unreachable.
+        backup.run(&["snapshot", "save"]).ends_with(3);
     }
     drop(majority);
 
     // Once the member has rejoined, its own WAL records the overwrite.
     let cluster = boot(version, members.clone());
-    let expected = position(&cluster);
+    let expected = revision_and_hash(&cluster);
     drop(cluster);
     zero_database(&members[0].data_dir);
-    let restored = Restored::from_dir(&place, &members[0].data_dir);
-    assert_eq!((restored.position(), restored.live_keys()), (expected, 15));
-    assert_eq!(restored.codes("warning"), ["salvage.base"]);
+    let restored = RestoreOutcome::from_dir(&backup, &members[0].data_dir);
+    assert_eq!((restored.revision_and_hash(), restored.live_keys()), (expected, 15));
+    assert_eq!(restored.notice_codes("warning"), ["salvage.base"]);
 }
 
 #[test]
 #[ignore = "extended: three members"]
 fn a_lagging_follower_is_recovered_and_reported() {
-    let place = Backup::new();
-    let mut cluster = Cluster::new_with(versions::newest(), 3, place.dir(), lagging_database(&[]));
+    let backup = Backup::new();
+    let mut cluster = Cluster::new_with(versions::newest(), 3, backup.dir(), lagging_database(&[]));
     put_keys(&cluster, "seen", 10);
     let is_follower = |n: &usize| cluster.metric(*n, "etcd_server_is_leader", &[]) < 0.5;
     let follower = (1..3).find(is_follower).unwrap();
@@ -92,28 +94,35 @@ fn a_lagging_follower_is_recovered_and_reported() {
     cluster.kill_member(follower);
 
     put_keys(&cluster, "missed", 5);
-    let saved = place.run(&["snapshot", "save", "--endpoints", cluster.endpoint()]);
+    let saved = backup.run(&["snapshot", "save", "--endpoints", cluster.endpoint()]);
     assert!(matches!(saved.code, 0 | 3), "{}", saved.stderr);
 
-    let restored = Restored::from_dir(&place, &cluster.members[follower].data_dir);
+    let restored = RestoreOutcome::from_dir(&backup, &cluster.members[follower].data_dir);
     assert_eq!(
-        (restored.live_keys(), restored.codes("warning")),
+        (restored.live_keys(), restored.notice_codes("warning")),
         (10, vec!["salvage.backup_newer"])
     );
 }
 
-/// etcd's own tool gives the restored cluster the same IDs, and its indexes and terms repeat.
+/// A cluster restored by etcd's own tool keeps its IDs and reuses raft indexes and terms, so its
+/// WAL must not be replayed on a snapshot from before the restore.
 fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVersion) {
-    let mut place = Backup::new();
-    let original = Cluster::new(version, 1, place.dir());
+    let mut backup = Backup::new();
+    let original = Cluster::new(version, 1, backup.dir());
     put_keys(&original, "original", 10);
-    let before = place.path("before.db");
-    original.ctl(&["snapshot", "save", &before]);
-    let member = MemberAt { data_dir: place.path("again").into(), ..original.members[0].clone() };
+    let earlier_snapshot = backup.path("before.db");
+    original.ctl(&["snapshot", "save", &earlier_snapshot]);
+    let member = MemberAt { data_dir: backup.path("again").into(), ..original.members[0].clone() };
     drop(original);
 
     let mut restorer = command(version.restorer());
-    restorer.env("ETCDCTL_API", "3").args(["snapshot", "restore", &before, "--name", "m0"]);
+    restorer.env("ETCDCTL_API", "3").args([
+        "snapshot",
+        "restore",
+        &earlier_snapshot,
+        "--name",
+        "m0",
+    ]);
     restorer.args(["--initial-cluster", &initial_cluster(std::slice::from_ref(&member))]);
     restorer
         .args(["--initial-advertise-peer-urls", &member.peer, "--data-dir"])
@@ -122,56 +131,56 @@ fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVers
 
     let cluster = boot(version, vec![member.clone()]);
     put_keys(&cluster, "restored", 20);
-    place.watch(&cluster);
-    place.save();
+    backup.watch(&cluster);
+    backup.save();
     put_keys(&cluster, "last", 5);
-    let expected = position(&cluster);
+    let expected = revision_and_hash(&cluster);
     drop(cluster);
     zero_database(&member.data_dir);
     let dir = member.data_dir.to_str().unwrap();
 
-    let refused = |source: &[&str]| try_restore(&place, source, &one_member(&place), &[]);
-    refused(&["--file", dir]).ends_with(20).saying(wording("salvage.restored-cluster"));
-    refused(&["--file", &before, "--replay", dir])
+    let restore_from = |source: &[&str]| try_restore(&backup, source, &one_member(&backup), &[]);
+    restore_from(&["--file", dir]).ends_with(20).saying(wording("salvage.restored-cluster"));
+    restore_from(&["--file", &earlier_snapshot, "--replay", dir])
         .ends_with(21)
         .saying(wording("salvage.write-missing"));
-    assert_nothing_restored(&place);
+    assert_nothing_restored(&backup);
 
-    let restored = Restored::from(&place, &["latest", "--replay", dir]);
-    assert_eq!((restored.code, restored.position()), (0, expected));
+    let restored = RestoreOutcome::from_source(&backup, &["latest", "--replay", dir]);
+    assert_eq!((restored.code, restored.revision_and_hash()), (0, expected));
 }
 etcdr_tests::test_each_version!(a_restored_cluster_needs_a_snapshot_from_after_the_restore);
 
 #[test]
 #[ignore = "extended: waits for the change archive"]
-fn a_point_in_time_is_no_base() {
-    let mut place = Backup::new();
-    let (cluster, agents) = crate::stream::archiving(&mut place, |_| {});
+fn point_in_time_is_rejected_as_replay_base() {
+    let mut backup = Backup::new();
+    let (cluster, agents) = crate::stream::archiving(&mut backup, |_| {});
     put_keys(&cluster, "archived", 3);
     archived(&cluster, &agents);
     let dir = cluster.members[0].data_dir.display().to_string();
     drop((agents, cluster));
 
-    let exported = place.path("exported.db");
-    place.run(&["snapshot", "export", "now", &exported]).ok();
+    let exported = backup.path("exported.db");
+    backup.run(&["snapshot", "export", "now", &exported]).ok();
     for source in [&["now"][..], &["--file", &exported]] {
-        let said = try_restore(&place, source, &one_member(&place), &["--replay", &dir]);
-        said.ends_with(21).saying(wording("salvage.point-in-time"));
+        let output = try_restore(&backup, source, &one_member(&backup), &["--replay", &dir]);
+        output.ends_with(21).saying(wording("salvage.point-in-time"));
     }
 }
 
 #[test]
 #[ignore = "extended: fills a WAL segment"]
-fn a_purged_wal_continues_only_a_recent_snapshot() {
-    let place = Backup::without_repository();
+fn purged_wal_replays_only_on_recent_snapshot() {
+    let backup = Backup::without_repository();
     let flags = lagging_database(&["--snapshot-count=10"]);
-    let mut cluster = Cluster::new_with(versions::newest(), 1, place.dir(), flags);
+    let mut cluster = Cluster::new_with(versions::newest(), 1, backup.dir(), flags);
     let dir = cluster.members[0].data_dir.clone();
-    let [old, recent] = ["old.db", "recent.db"].map(|name| place.path(name));
+    let [old, recent] = ["old.db", "recent.db"].map(|name| backup.path(name));
     put_keys(&cluster, "first", 5);
     cluster.ctl(&["snapshot", "save", &old]);
 
-    // The branch that is not taken fills the WAL, but not the database.
+    // The put in the transaction's unused branch fills the WAL, but not the database.
     let unused =
         json!({"request_put": {"key": encode("unused"), "value": encode(vec![7; 1 << 20])}});
     let filler = json!({"failure": [unused]});
@@ -179,29 +188,30 @@ fn a_purged_wal_continues_only_a_recent_snapshot() {
     for _ in 0..64 {
         gateway.call("kv/txn", &filler);
     }
+
     put_keys(&cluster, "second", 30);
     cluster.ctl(&["snapshot", "save", &recent]);
     put_keys(&cluster, "third", 5);
     cluster.kill();
-    let unpurged = copy_dir(&dir, &place.path("unpurged"));
+    let unpurged = copy_dir(&dir, &backup.path("unpurged"));
 
-    // etcd purges at its start.
+    // etcd purges old WAL segments when it starts.
     let purging = lagging_database(&["--max-wals=1"]);
     let cluster = Cluster::boot(versions::newest(), cluster.members.clone(), purging);
-    until("the purge", || !dir.join(FIRST_SEGMENT).exists(), || cluster.log());
-    let expected = position(&cluster);
+    until("the purge", || !dir.join(FIRST_WAL_SEGMENT).exists(), || cluster.log());
+    let expected = revision_and_hash(&cluster);
     drop(cluster);
 
     for (snapshot, dir) in [(&old, &unpurged), (&recent, &dir)] {
         let source = ["--file", snapshot, "--replay", dir.to_str().unwrap()];
-        assert_eq!(Restored::from(&place, &source).position(), expected);
+        assert_eq!(RestoreOutcome::from_source(&backup, &source).revision_and_hash(), expected);
     }
 
     zero_database(&dir);
     let dir = dir.to_str().unwrap();
-    let refused = |source: &[&str]| try_restore(&place, source, &one_member(&place), &[]);
-    refused(&["--file", dir]).ends_with(20).saying(wording("salvage.wal-starts-late"));
-    refused(&["--file", &old, "--replay", dir])
+    let restore_from = |source: &[&str]| try_restore(&backup, source, &one_member(&backup), &[]);
+    restore_from(&["--file", dir]).ends_with(20).saying(wording("salvage.wal-starts-late"));
+    restore_from(&["--file", &old, "--replay", dir])
         .ends_with(21)
         .saying(wording("salvage.wal-does-not-cover"));
 }

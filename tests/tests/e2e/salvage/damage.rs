@@ -1,4 +1,4 @@
-//! Each kind of damage to one member: what is restored, what is reported, and what is advised.
+//! Damages one member in various ways, and checks the restored data, the report and the advice.
 
 use std::fs;
 use std::io::Read as _;
@@ -17,53 +17,60 @@ use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
 use super::{
-    DATABASE, FIRST_SEGMENT, PAGE, Restored, copy_dir, lagging_database, newest_meta, overwrite,
-    position, put_keys, zero_database, zero_root_page,
+    DATABASE_PATH, FIRST_WAL_SEGMENT, PAGE_BYTES, RestoreOutcome, copy_dir, lagging_database,
+    newest_meta, overwrite, put_keys, revision_and_hash, zero_database, zero_root_page,
 };
 use crate::{assert_nothing_restored, in_namespace, one_member, try_restore};
 
-/// A killed member with 60 keys. Its database has the first 40, and its older meta page 20.
-struct Killed {
-    place: Backup,
+/// A killed member with 60 keys in its WAL. Its database has the first 40 keys, and the older meta
+/// page of the database leads to the first 20.
+struct KilledMember {
+    backup: Backup,
+    /// The member's data directory.
     dir: PathBuf,
-    position: (i64, (u64, i64)),
+    /// The revision and the HashKV that the member had before it was killed.
+    revision_and_hash: (i64, (u64, i64)),
 }
 
-impl Killed {
-    fn new(mut place: Backup) -> Self {
+impl KilledMember {
+    fn new(mut backup: Backup) -> Self {
         let mut cluster =
-            Cluster::new_with(versions::newest(), 1, place.dir(), lagging_database(&[]));
-        place.watch(&cluster);
+            Cluster::new_with(versions::newest(), 1, backup.dir(), lagging_database(&[]));
+        backup.watch(&cluster);
+
         // A snapshot makes etcd commit its database.
         for name in ["first", "second"] {
             put_keys(&cluster, name, 20);
-            cluster.ctl(&["snapshot", "save", &place.path(name)]);
+            cluster.ctl(&["snapshot", "save", &backup.path(name)]);
         }
         put_keys(&cluster, "third", 20);
         let dir = cluster.members[0].data_dir.clone();
 
-        // HashKV commits too, so the database is copied before it.
-        let lagging = fs::read(dir.join(DATABASE)).unwrap();
-        let position = position(&cluster);
+        // A HashKV request also commits the database, so the file is read before that request.
+        let lagging_bytes = fs::read(dir.join(DATABASE_PATH)).unwrap();
+        let revision_and_hash = revision_and_hash(&cluster);
         cluster.kill();
-        fs::write(dir.join(DATABASE), lagging).unwrap();
-        Self { place, dir, position }
+        fs::write(dir.join(DATABASE_PATH), lagging_bytes).unwrap();
+
+        Self { backup, dir, revision_and_hash }
     }
 
-    fn damaged(&self, damage: impl FnOnce(&Path)) -> String {
-        let parent = tempfile::tempdir_in(self.place.dir()).unwrap().keep();
+    /// Copies the data directory, applies `damage` to the copy, and returns the path of the copy.
+    fn damaged_copy(&self, damage: impl FnOnce(&Path)) -> String {
+        let parent = tempfile::tempdir_in(self.backup.dir()).unwrap().keep();
         let dir = parent.join("a data dir").display().to_string();
         damage(&copy_dir(&self.dir, &dir));
         dir
     }
 }
 
-/// Overwrites the frame of the put with this value, from `offset` on.
+/// Writes `bytes` at `offset` within the WAL frame that contains `value`.
 fn damage_frame(dir: &Path, value: &str, offset: u64, bytes: &[u8]) {
-    let path = dir.join(FIRST_SEGMENT);
+    let path = dir.join(FIRST_WAL_SEGMENT);
     let mut segment = Vec::new();
     fs::File::open(&path).unwrap().take(1 << 20).read_to_end(&mut segment).unwrap();
-    let target = segment.windows(value.len()).position(|found| found == value.as_bytes()).unwrap();
+    let target =
+        segment.windows(value.len()).position(|window| window == value.as_bytes()).unwrap();
 
     let mut start = 0;
     loop {
@@ -76,6 +83,7 @@ fn damage_frame(dir: &Path, value: &str, offset: u64, bytes: &[u8]) {
     }
 }
 
+/// Corrupts the WAL record of the 51st put, which is not in the database yet.
 fn corrupt_record(dir: &Path) {
     damage_frame(dir, "third-10-end", 200, b"XX");
 }
@@ -84,30 +92,31 @@ fn remove_wal(dir: &Path) {
     fs::remove_dir_all(dir.join("member/wal")).unwrap();
 }
 
-/// Makes the root page the freelist too.
+/// Corrupts the newest meta page so that its freelist points to the root page.
 fn corrupt_freelist(dir: &Path) {
     let (page, meta) = newest_meta(dir);
     let meta = Meta { freelist: Some(meta.root), ..meta };
-    overwrite(&dir.join(DATABASE), page * PAGE, &meta.encode(page));
+    overwrite(&dir.join(DATABASE_PATH), page * PAGE_BYTES, &meta.encode(page));
 }
 
+/// Renames the database to a `.snap.db` file, like one that a follower receives from the leader.
 fn leave_only_snap_db(dir: &Path) {
-    fs::rename(dir.join(DATABASE), dir.join("member/snap/000000000000002c.snap.db")).unwrap();
+    fs::rename(dir.join(DATABASE_PATH), dir.join("member/snap/000000000000002c.snap.db")).unwrap();
 }
 
-/// Zeroes the pages with this value. Both meta pages lead to them.
+/// Zeroes the database pages that contain `value`. Both meta pages lead to these pages.
 fn zero_leaf(dir: &Path, value: &str) {
-    let mut bytes = fs::read(dir.join(DATABASE)).unwrap();
+    let mut bytes = fs::read(dir.join(DATABASE_PATH)).unwrap();
     for page in bytes.chunks_mut(4096) {
-        if page.windows(value.len()).any(|found| found == value.as_bytes()) {
+        if page.windows(value.len()).any(|window| window == value.as_bytes()) {
             page.fill(0);
         }
     }
-    fs::write(dir.join(DATABASE), bytes).unwrap();
+    fs::write(dir.join(DATABASE_PATH), bytes).unwrap();
 }
 
 #[test]
-fn a_damaged_database_is_replaced_by_another_base() {
+fn damaged_database_falls_back_to_another_replay_base() {
     type Case = (fn(&Path), &'static str);
     let cases: [Case; 8] = [
         (|_| {}, "database"),
@@ -115,23 +124,24 @@ fn a_damaged_database_is_replaced_by_another_base() {
         (leave_only_snap_db, "snap_db"),
         (zero_root_page, "older_meta_page"),
         (
-            |dir| overwrite(&dir.join(DATABASE), newest_meta(dir).0 * PAGE, &[0; 512]),
+            |dir| overwrite(&dir.join(DATABASE_PATH), newest_meta(dir).0 * PAGE_BYTES, &[0; 512]),
             "older_meta_page",
         ),
         (|dir| zero_leaf(dir, "first-7-end"), "empty"),
         (zero_database, "empty"),
         (|dir| fs::remove_dir_all(dir.join("member/snap")).unwrap(), "empty"),
     ];
-    let killed = Killed::new(Backup::without_repository());
+    let killed = KilledMember::new(Backup::without_repository());
 
     for (damage, base) in cases {
-        let restored = Restored::from(&killed.place, &["--file", &killed.damaged(damage)]);
+        let restored =
+            RestoreOutcome::from_source(&killed.backup, &["--file", &killed.damaged_copy(damage)]);
         assert_eq!(restored.salvage()["base"], base, "{}", restored.salvage());
-        assert_eq!(restored.position(), killed.position, "{base}");
+        assert_eq!(restored.revision_and_hash(), killed.revision_and_hash, "{base}");
 
         let (code, warnings) =
             if base == "database" { (0, vec![]) } else { (3, vec!["salvage.base"]) };
-        assert_eq!((restored.code, restored.codes("warning")), (code, warnings), "{base}");
+        assert_eq!((restored.code, restored.notice_codes("warning")), (code, warnings), "{base}");
     }
 }
 
@@ -145,14 +155,14 @@ fn a_damaged_wal_is_replayed_up_to_the_damage_and_the_rest_is_reported() {
         (remove_wal, 40, json!(["unreadable", 0])),
         (|dir| damage_frame(dir, "first-7-end", 200, b"XX"), 60, json!([null, null])),
     ];
-    let killed = Killed::new(Backup::without_repository());
+    let killed = KilledMember::new(Backup::without_repository());
 
-    for (damage, keys, expected) in cases {
-        let dir = killed.damaged(damage);
-        let restored = Restored::from(&killed.place, &["--file", &dir]);
+    for (damage, live_keys, expected) in cases {
+        let dir = killed.damaged_copy(damage);
+        let restored = RestoreOutcome::from_source(&killed.backup, &["--file", &dir]);
         let stop = &restored.salvage()["stop"];
         assert_eq!(json!([stop["reason"], stop["entries_left"]]), expected);
-        assert_eq!((restored.code, restored.live_keys()), (3, keys), "{expected}");
+        assert_eq!((restored.code, restored.live_keys()), (3, live_keys), "{expected}");
 
         let receipt = restored.member.data_dir.with_extension("etcdr-receipt.txt");
         let warning =
@@ -163,79 +173,93 @@ fn a_damaged_wal_is_replayed_up_to_the_damage_and_the_rest_is_reported() {
 
 #[test]
 fn the_wal_of_another_cluster_is_never_replayed() {
-    let killed = Killed::new(Backup::without_repository());
-    let other = Killed::new(Backup::without_repository());
+    let killed = KilledMember::new(Backup::without_repository());
+    let other = KilledMember::new(Backup::without_repository());
     let wal = other.dir.to_str().unwrap();
 
-    let restored =
-        Restored::from(&killed.place, &["--file", &killed.damaged(|_| {}), "--replay", wal]);
+    let restored = RestoreOutcome::from_source(
+        &killed.backup,
+        &["--file", &killed.damaged_copy(|_| {}), "--replay", wal],
+    );
     assert_eq!(restored.salvage()["stop"]["reason"], "mismatch");
     assert_eq!((restored.code, restored.live_keys()), (3, 40));
 
-    let source = ["--file", &killed.place.path("second"), "--replay", wal];
-    let said = try_restore(&killed.place, &source, &one_member(&killed.place), &[]);
-    said.ends_with(21).saying(wording("salvage.foreign-wal"));
+    let source = ["--file", &killed.backup.path("second"), "--replay", wal];
+    let output = try_restore(&killed.backup, &source, &one_member(&killed.backup), &[]);
+    output.ends_with(21).saying(wording("salvage.foreign-wal"));
 }
 
 #[test]
 fn an_assessment_uses_an_empty_base_only_on_request() {
-    let killed = Killed::new(Backup::without_repository());
+    let killed = KilledMember::new(Backup::without_repository());
     zero_leaf(&killed.dir, "first-7-end");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let progress: Arc<dyn Progress> = Arc::new(Hidden);
     let assess = |allow_empty_base| {
         let options = ReplayOptions { allow_empty_base, ..ReplayOptions::default() };
-        runtime.block_on(assess(&killed.dir, &options, killed.place.dir(), &progress)).unwrap()
+        runtime.block_on(assess(&killed.dir, &options, killed.backup.dir(), &progress)).unwrap()
     };
 
-    let cautious = assess(false);
-    assert_eq!((cautious.salvage, cautious.newest_readable_revision), (None, Some(Revision(41))));
-    let rejected: Vec<_> = cautious.rejected_bases.iter().map(|rejected| rejected.base).collect();
+    let default_assessment = assess(false);
+    assert_eq!(
+        (default_assessment.salvage, default_assessment.newest_readable_revision),
+        (None, Some(Revision(41)))
+    );
+    let rejected: Vec<_> =
+        default_assessment.rejected_bases.iter().map(|rejected| rejected.base).collect();
     assert_eq!(rejected, [SalvageBase::Database, SalvageBase::OlderMetaPage, SalvageBase::Empty]);
 
     let salvage = assess(true).salvage.unwrap();
     assert_eq!((salvage.base, salvage.revision), (SalvageBase::Empty, Revision(61)));
-    assert_eq!(Some(salvage.last_index), cautious.wal.map(|wal| wal.last_index));
+    assert_eq!(Some(salvage.last_index), default_assessment.wal.map(|wal| wal.last_index));
 }
 
 #[test]
-fn without_a_replay_the_missing_writes_are_a_warning() {
-    let killed = Killed::new(Backup::without_repository());
-    let place = &killed.place;
-    let intact = killed.damaged(|_| {});
-    let left_out = "restore.changes_only_in_wal";
+fn restore_without_replay_warns_about_missing_writes() {
+    let killed = KilledMember::new(Backup::without_repository());
+    let backup = &killed.backup;
+    let intact = killed.damaged_copy(|_| {});
+    let only_in_wal = "restore.changes_only_in_wal";
     let cases: [(&[&str], &[&str]); 4] = [
-        (&[&intact, "--no-replay"], &[left_out]),
-        (&[&format!("{intact}/{DATABASE}")], &[left_out]),
-        (&[&killed.damaged(corrupt_record), "--no-replay"], &[left_out, "salvage.wal_damaged"]),
-        (&[&killed.damaged(remove_wal), "--no-replay"], &["salvage.wal_damaged"]),
+        (&[&intact, "--no-replay"], &[only_in_wal]),
+        (&[&format!("{intact}/{DATABASE_PATH}")], &[only_in_wal]),
+        (
+            &[&killed.damaged_copy(corrupt_record), "--no-replay"],
+            &[only_in_wal, "salvage.wal_damaged"],
+        ),
+        (&[&killed.damaged_copy(remove_wal), "--no-replay"], &["salvage.wal_damaged"]),
     ];
     for (source, warnings) in cases {
-        let restored = Restored::from(place, &[&["--file"], source].concat());
+        let restored = RestoreOutcome::from_source(backup, &[&["--file"], source].concat());
         assert_eq!((restored.code, restored.live_keys()), (3, 40), "{source:?}");
-        assert_eq!(restored.codes("warning"), warnings, "{source:?}");
+        assert_eq!(restored.notice_codes("warning"), warnings, "{source:?}");
     }
 
-    let like_etcdutl = ["snapshot", "restore", &intact, "--data-dir", &place.path("like-etcdutl")];
-    assert_eq!(place.json(&like_etcdutl)["live_keys"], 40);
+    let like_etcdutl = ["snapshot", "restore", &intact, "--data-dir", &backup.path("like-etcdutl")];
+    assert_eq!(backup.json(&like_etcdutl)["live_keys"], 40);
 }
 
 #[test]
 fn readable_records_are_restored_only_on_request() {
-    let killed = Killed::new(Backup::without_repository());
-    let place = &killed.place;
-    let dir = killed.damaged(|dir| {
+    let killed = KilledMember::new(Backup::without_repository());
+    let backup = &killed.backup;
+    let dir = killed.damaged_copy(|dir| {
         zero_leaf(dir, "first-7-end");
         remove_wal(dir);
     });
-    try_restore(place, &["--file", &dir], &one_member(place), &[])
+
+    try_restore(backup, &["--file", &dir], &one_member(backup), &[])
         .ends_with(20)
         .saying("--allow-data-loss");
-    assert_nothing_restored(place);
+    assert_nothing_restored(backup);
 
-    for source in [dir.clone(), format!("{dir}/{DATABASE}")] {
-        let restored = Restored::from(place, &["--file", &source, "--allow-data-loss"]);
-        assert_eq!((restored.code, restored.codes("warning")), (3, vec!["salvage.data_loss"]));
+    for source in [dir.clone(), format!("{dir}/{DATABASE_PATH}")] {
+        let restored =
+            RestoreOutcome::from_source(backup, &["--file", &source, "--allow-data-loss"]);
+        assert_eq!(
+            (restored.code, restored.notice_codes("warning")),
+            (3, vec!["salvage.data_loss"])
+        );
 
         let lost = &restored.salvage()["lost_revisions"][0];
         let lost = lost["first"].as_u64().unwrap()..=lost["last"].as_u64().unwrap();
@@ -244,18 +268,25 @@ fn readable_records_are_restored_only_on_request() {
         assert_eq!(crate::boot(versions::newest(), vec![restored.member]).revision(), 41);
     }
 
-    // The flag loses nothing where an exact base exists.
-    let restored =
-        Restored::from(place, &["--file", &killed.damaged(zero_root_page), "--allow-data-loss"]);
-    assert_eq!(restored.position(), killed.position);
+    // The flag causes no data loss if an exact replay base exists.
+    let restored = RestoreOutcome::from_source(
+        backup,
+        &["--file", &killed.damaged_copy(zero_root_page), "--allow-data-loss"],
+    );
+    assert_eq!(restored.revision_and_hash(), killed.revision_and_hash);
 }
 
-/// Runs the command that `inspect` advises, and returns it with the number of restored keys.
-fn follow_advice(place: &Backup, dir: &str, flags: &[&str]) -> (String, u64) {
-    let said = place.run(&[&["inspect", dir, "--output=json"], flags].concat());
-    let report = said.json();
+/// Runs the restore command that `inspect` suggests. Returns the command's arguments and the number
+/// of restored keys.
+fn follow_advice(backup: &Backup, dir: &str, flags: &[&str]) -> (String, u64) {
+    let output = backup.run(&[&["inspect", dir, "--output=json"], flags].concat());
+    let report = output.json();
     assert_valid(&report);
-    assert!(said.stderr.contains("next: ") && said.stderr.contains("quorum"), "{}", said.stderr);
+    assert!(
+        output.stderr.contains("next: ") && output.stderr.contains("quorum"),
+        "{}",
+        output.stderr
+    );
 
     let parts = report["advice"]["next_parts"].as_array().unwrap();
     let command = &parts.iter().rev().find_map(|part| part.get("command")).unwrap()["args"];
@@ -264,33 +295,41 @@ fn follow_advice(place: &Backup, dir: &str, flags: &[&str]) -> (String, u64) {
     let args: Vec<_> = args.iter().map(|arg| arg.trim_matches('\'')).collect();
 
     let before = files_under(Path::new(dir));
-    let said = place.run(&[&["restore", "--output=json"], args.as_slice()].concat());
-    assert!(matches!(said.code, 0 | 3), "{args:?}: {}", said.stderr);
-    let receipt = said.json();
-    let aside = files_under(Path::new(receipt["moved_aside"][0]["to"].as_str().unwrap()));
-    assert!(before.iter().all(|file| aside.contains(file)), "{before:?} {aside:?}");
+    let output = backup.run(&[&["restore", "--output=json"], args.as_slice()].concat());
+    assert!(matches!(output.code, 0 | 3), "{args:?}: {}", output.stderr);
+    let receipt = output.json();
+
+    let moved_files = files_under(Path::new(receipt["moved_aside"][0]["to"].as_str().unwrap()));
+    assert!(before.iter().all(|file| moved_files.contains(file)), "{before:?} {moved_files:?}");
     let undo = receipt["undo_command"].as_str().unwrap();
-    assert!(!undo.contains(DATABASE) || args.contains(&"--wal-dir"), "it skips the WAL: {undo}");
+    assert!(
+        !undo.contains(DATABASE_PATH) || args.contains(&"--wal-dir"),
+        "it skips the WAL: {undo}"
+    );
     (args.join(" "), receipt["live_keys"].as_u64().unwrap())
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn the_command_that_inspect_advises_recovers_the_most() {
-    let mut killed = Killed::new(Backup::new());
-    let lose_both = |dir: &Path| {
+fn command_suggested_by_inspect_recovers_most_data() {
+    let mut killed = KilledMember::new(Backup::new());
+    let damage_database_and_wal = |dir: &Path| {
         zero_database(dir);
         damage_frame(dir, "first-7-end", 200, b"XX");
     };
-    let only_records = |dir: &Path| {
+    let leave_only_records = |dir: &Path| {
         zero_root_page(dir);
         remove_wal(dir);
     };
     type Case<'a> = (&'a dyn Fn(&Path), &'a str, u64);
-    let check = |killed: &Killed, cases: &[Case<'_>]| {
-        for (damage, part, keys) in cases {
-            let (command, restored) = follow_advice(&killed.place, &killed.damaged(damage), &[]);
-            assert!(command.contains(part) && restored == *keys, "{command}: {restored}");
+    let check = |killed: &KilledMember, cases: &[Case<'_>]| {
+        for (damage, expected_arg, keys) in cases {
+            let (command, restored_keys) =
+                follow_advice(&killed.backup, &killed.damaged_copy(damage), &[]);
+            assert!(
+                command.contains(expected_arg) && restored_keys == *keys,
+                "{command}: {restored_keys}"
+            );
         }
     };
 
@@ -301,48 +340,48 @@ fn the_command_that_inspect_advises_recovers_the_most() {
             (&corrupt_record, "--file", 50),
             (&zero_root_page, "--file", 60),
             (&zero_database, "--file", 60),
-            (&lose_both, "--file", 7),
-            (&only_records, "--allow-data-loss", 40),
+            (&damage_database_and_wal, "--file", 7),
+            (&leave_only_records, "--allow-data-loss", 40),
         ],
     );
 
-    killed.place.run(&["snapshot", "import", &killed.place.path("second")]).ok();
+    killed.backup.run(&["snapshot", "import", &killed.backup.path("second")]).ok();
     check(
         &killed,
         &[
             (&corrupt_record, "--file", 50),
             (&zero_database, "--replay", 60),
-            (&lose_both, "--replay", 60),
-            (&only_records, "-r0", 40),
+            (&damage_database_and_wal, "--replay", 60),
+            (&leave_only_records, "-r0", 40),
         ],
     );
 
-    killed.place.unset("ETCDR_REPOSITORY");
-    let wal = killed.place.path("separate-wal");
-    let dir = killed.damaged(|dir| fs::rename(dir.join("member/wal"), &wal).unwrap());
-    assert_eq!(follow_advice(&killed.place, &dir, &["--wal-dir", &wal]).1, 60);
+    killed.backup.unset("ETCDR_REPOSITORY");
+    let wal = killed.backup.path("separate-wal");
+    let dir = killed.damaged_copy(|dir| fs::rename(dir.join("member/wal"), &wal).unwrap());
+    assert_eq!(follow_advice(&killed.backup, &dir, &["--wal-dir", &wal]).1, 60);
 }
 
 #[test]
-fn the_source_is_only_read_and_must_be_stopped() {
-    let killed = Killed::new(Backup::without_repository());
-    let place = &killed.place;
+fn source_may_be_read_only_but_must_not_be_in_use() {
+    let killed = KilledMember::new(Backup::without_repository());
+    let backup = &killed.backup;
     zero_root_page(&killed.dir);
     let script = "mount --bind m0.etcd m0.etcd && mount -o remount,bind,ro m0.etcd || exit 99
         unset ETCDR_REPOSITORY ETCDR_IDENTITY
         exec \"$1\" restore --file m0.etcd --data-dir new --output json";
-    if let Some(said) = in_namespace(place, script) {
-        assert_eq!(said.ends_with(3).json()["live_keys"], 60);
+    if let Some(output) = in_namespace(backup, script) {
+        assert_eq!(output.ends_with(3).json()["live_keys"], 60);
     }
 
-    let running = Cluster::new(versions::newest(), 1, Path::new(&place.path("running")));
+    let running = Cluster::new(versions::newest(), 1, Path::new(&backup.path("running")));
     let dir = running.members[0].data_dir.to_str().unwrap();
     let wal = format!("{dir}/member/wal");
-    let snapshot = place.path("first");
+    let snapshot = backup.path("first");
     for source in [&["--file", dir][..], &["--file", &snapshot, "--replay", &wal]] {
-        try_restore(place, source, &one_member(place), &[])
+        try_restore(backup, source, &one_member(backup), &[])
             .ends_with(11)
             .saying(wording("restore.source-in-use"));
     }
-    assert_nothing_restored(place);
+    assert_nothing_restored(backup);
 }

@@ -1,28 +1,33 @@
-//! Sends a seeded random history of requests to etcd. Many of them fail on purpose.
+//! Sends a seeded random history of requests to etcd. Many of the requests fail on purpose.
 //!
-//! It avoids the requests whose effect differs between members or etcd versions, at which a replay
-//! stops. The engine's tests cover those.
+//! The history avoids requests whose effect differs between members or etcd versions, because a
+//! replay stops at them. The restore engine's tests cover those requests.
 
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::gateway::{Gateway, encode};
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
 
+/// The password of the users `root` and `alice`.
 pub(super) const PASSWORD: &str = "a-password";
 const ROLES: [&str; 3] = ["reader", "writer", "root"];
 
-pub(super) struct History {
+/// A generator of random requests, with the cluster state that it needs to track.
+pub(super) struct RandomHistory {
     rng: Rng,
     root: Gateway,
-    /// An unprivileged user, while authentication is enabled.
+    /// A connection as an unprivileged user, or `None` while authentication is disabled.
     alice: Option<Gateway>,
     has_accounts: bool,
+    /// The alarm that is currently raised, if any.
     alarm: Option<&'static str>,
+    /// The ID of the learner that was added to the cluster, if any.
     learner: Option<Value>,
+    /// The revision of the last marker write.
     revision: usize,
 }
 
-impl History {
+impl RandomHistory {
     pub(super) fn new(endpoint: &str, seed: u64) -> Self {
         Self {
             rng: Rng(seed),
@@ -43,8 +48,8 @@ impl History {
     pub(super) fn run(&mut self, steps: usize) {
         for _ in 0..steps {
             match self.rng.below(100) {
-                0..25 => self.send_any("kv/put", Self::put),
-                25..32 => self.send_any("kv/deleterange", Self::delete),
+                0..25 => self.send_as_any_user("kv/put", Self::random_put),
+                25..32 => self.send_as_any_user("kv/deleterange", Self::random_delete),
                 32..62 => self.send_txn(),
                 62..74 => self.change_lease(),
                 74..77 => self.compact(),
@@ -54,15 +59,18 @@ impl History {
                 _ if self.alarm.is_none() => self.raise_alarm(),
                 _ => {}
             }
-            if self.one_in(6) {
+
+            if self.chance_one_in(6) {
                 self.clear_alarm();
             }
         }
+
         self.clear_alarm();
         self.write_marker();
     }
 
-    fn one_in(&mut self, count: usize) -> bool {
+    /// Returns `true` with a probability of one in `count`.
+    fn chance_one_in(&mut self, count: usize) -> bool {
         self.rng.below(count) == 0
     }
 
@@ -70,8 +78,10 @@ impl History {
         items[self.rng.below(items.len())]
     }
 
-    /// etcd 3.4 saves its consistent index only with a write. Without one, its own restart applies
-    /// earlier rejected requests again, after the lease or the disarm that lets them succeed.
+    /// Writes a marker key, so that etcd saves its consistent index.
+    ///
+    /// etcd 3.4 saves the index only with a write. Without a write, a restarted etcd applies
+    /// rejected requests again, and a later lease grant or alarm disarm lets them succeed.
     fn write_marker(&mut self) {
         let request = json!({"key": encode("marker"), "value": encode(self.rng.bytes(8))});
         let response = self.root.send("kv/put", &request);
@@ -79,113 +89,129 @@ impl History {
         self.revision = revision.map_or(self.revision, |text| text.parse().unwrap());
     }
 
-    /// Returns the unprivileged user for some requests.
-    fn unprivileged(&mut self) -> Option<Gateway> {
-        self.alice.clone().filter(|_| self.alarm.is_none() && self.one_in(2))
+    /// Returns `alice`'s connection half of the time, if auth is enabled and no alarm is raised.
+    fn maybe_unprivileged_user(&mut self) -> Option<Gateway> {
+        self.alice.clone().filter(|_| self.alarm.is_none() && self.chance_one_in(2))
     }
 
-    fn send_any(&mut self, path: &str, request: fn(&mut Self) -> Value) {
-        let gateway = self.unprivileged().unwrap_or_else(|| self.root.clone());
+    /// Sends a generated request as `root` or as the unprivileged user, and ignores the response.
+    fn send_as_any_user(&mut self, path: &str, request: fn(&mut Self) -> Value) {
+        let gateway = self.maybe_unprivileged_user().unwrap_or_else(|| self.root.clone());
         let _ = gateway.send(path, &request(self));
     }
 
-    fn key(&mut self) -> String {
+    fn random_key(&mut self) -> String {
         encode(format!("{}{}", self.pick(&["a", "b", "c"]), self.rng.below(6)))
     }
 
-    fn range(&mut self) -> Value {
+    fn random_range(&mut self) -> Value {
         let (key, end) = match self.rng.below(12) {
             0 => ("c2", "\0"),
             1 => ("a", "b"),
             2 => ("a3", "b3"),
             3 => ("b1", "b4"),
-            _ => return json!({"key": self.key()}),
+            _ => return json!({"key": self.random_key()}),
         };
         json!({"key": encode(key), "range_end": encode(end)})
     }
 
-    fn value(&mut self) -> String {
+    fn random_value(&mut self) -> String {
         let length = self.rng.below(3000);
-        if self.one_in(3) {
+        if self.chance_one_in(3) {
             encode(self.rng.bytes(length))
         } else {
             encode(self.pick(&["", "x", "y"]))
         }
     }
 
-    fn lease(&mut self) -> i64 {
+    fn random_lease_id(&mut self) -> i64 {
         self.pick(&[1, 2, 3, 0x7123_4567_89ab_cdef])
     }
 
-    fn put(&mut self) -> Value {
-        let key = self.key();
+    fn random_put(&mut self) -> Value {
+        let key = self.random_key();
         // etcd panics if a transaction deletes an open-ended range and then updates a key in it.
         let can_update = !(2..6).any(|number| key == encode(format!("c{number}")));
         match self.rng.below(10) {
             0 if can_update => json!({"key": key, "ignore_value": true}),
-            1 if can_update => json!({"key": key, "value": self.value(), "ignore_lease": true}),
-            2 => json!({"key": key, "value": self.value(), "prev_kv": true}),
-            3..6 => json!({"key": key, "value": self.value(), "lease": self.lease().to_string()}),
-            _ => json!({"key": key, "value": self.value()}),
+            1 if can_update => {
+                json!({"key": key, "value": self.random_value(), "ignore_lease": true})
+            }
+            2 => json!({"key": key, "value": self.random_value(), "prev_kv": true}),
+            3..6 => {
+                let value = self.random_value();
+                json!({"key": key, "value": value, "lease": self.random_lease_id().to_string()})
+            }
+            _ => json!({"key": key, "value": self.random_value()}),
         }
     }
 
-    fn delete(&mut self) -> Value {
-        let mut request = self.range();
-        request["prev_kv"] = self.one_in(4).into();
+    fn random_delete(&mut self) -> Value {
+        let mut request = self.random_range();
+        request["prev_kv"] = self.chance_one_in(4).into();
         request
     }
 
-    fn compare(&mut self) -> Value {
-        let mut compare = self.range();
+    fn random_compare(&mut self) -> Value {
+        let mut compare = self.random_range();
         compare["result"] = self.pick(&["EQUAL", "GREATER", "LESS", "NOT_EQUAL"]).into();
-        let revision = if self.one_in(3) { 0 } else { self.rng.below(self.revision + 9) };
-        let (target, field, value) = match self.rng.below(5) {
+        let revision = if self.chance_one_in(3) { 0 } else { self.rng.below(self.revision + 9) };
+        let (target, field, operand) = match self.rng.below(5) {
             0 => ("VERSION", "version", self.rng.below(4).to_string()),
             1 => ("CREATE", "create_revision", revision.to_string()),
             2 => ("MOD", "mod_revision", revision.to_string()),
             3 => ("LEASE", "lease", self.rng.below(3).to_string()),
             _ => ("VALUE", "value", encode(self.pick(&["", "x", "y"]))),
         };
+
         compare["target"] = target.into();
-        compare[field] = value.into();
+        compare[field] = operand.into();
         compare
     }
 
     fn send_txn(&mut self) {
-        let user = self.unprivileged();
+        let user = self.maybe_unprivileged_user();
         let is_flat = user.is_some() || self.alarm.is_some();
-        let request = self.txn(0, is_flat);
+        let request = self.random_txn(0, is_flat);
         let _ = user.as_ref().unwrap_or(&self.root).send("kv/txn", &request);
     }
 
-    fn txn(&mut self, depth: usize, is_flat: bool) -> Value {
-        let compares: Vec<_> = (0..self.rng.below(3)).map(|_| self.compare()).collect();
+    /// Generates a transaction. If `is_flat`, it has no nested transactions, reads or leases.
+    fn random_txn(&mut self, depth: usize, is_flat: bool) -> Value {
+        let compares: Vec<_> = (0..self.rng.below(3)).map(|_| self.random_compare()).collect();
         let mut branch = || -> Vec<_> {
-            (0..self.rng.below(4)).map(|_| self.operation(depth, is_flat)).collect()
+            (0..self.rng.below(4)).map(|_| self.random_operation(depth, is_flat)).collect()
         };
         json!({"compare": compares, "success": branch(), "failure": branch()})
     }
 
-    fn operation(&mut self, depth: usize, is_flat: bool) -> Value {
+    fn random_operation(&mut self, depth: usize, is_flat: bool) -> Value {
         match self.rng.below(8) {
             0 if depth > 0 => {
                 let revision = self.rng.below(self.revision * 2).to_string();
-                json!({"request_range": {"key": self.key(), "revision": revision}})
+                json!({"request_range": {"key": self.random_key(), "revision": revision}})
             }
-            0 if !is_flat => json!({"request_range": self.range()}),
-            1 => json!({"request_delete_range": self.delete()}),
-            2 | 3 if !is_flat && depth < 3 => json!({"request_txn": self.txn(depth + 1, false)}),
-            _ if is_flat => json!({"request_put": {"key": self.key(), "value": self.value()}}),
-            _ => json!({"request_put": self.put()}),
+            0 if !is_flat => json!({"request_range": self.random_range()}),
+            1 => json!({"request_delete_range": self.random_delete()}),
+            2 | 3 if !is_flat && depth < 3 => {
+                json!({"request_txn": self.random_txn(depth + 1, false)})
+            }
+            _ if is_flat => {
+                json!({"request_put": {"key": self.random_key(), "value": self.random_value()}})
+            }
+            _ => json!({"request_put": self.random_put()}),
         }
     }
 
     fn change_lease(&mut self) {
-        if self.one_in(3) {
-            return self.send_any("lease/revoke", |this| json!({"ID": this.lease().to_string()}));
+        if self.chance_one_in(3) {
+            return self.send_as_any_user(
+                "lease/revoke",
+                |this| json!({"ID": this.random_lease_id().to_string()}),
+            );
         }
-        let request = json!({"ID": self.lease().to_string(), "TTL": 3600 + self.rng.below(100)});
+        let request =
+            json!({"ID": self.random_lease_id().to_string(), "TTL": 3600 + self.rng.below(100)});
         let _ = self.root.send("lease/grant", &request);
         self.write_marker();
     }
@@ -225,7 +251,7 @@ impl History {
     fn change_accounts(&mut self) {
         let role = self.pick(&ROLES[..2]);
         let user = self.pick(&["alice", "alice", "bob"]);
-        let mut permission = self.range();
+        let mut permission = self.random_range();
         let (path, request) = match self.rng.below(14) {
             0 => ("user/add", json!({"name": "bob", "options": {"no_password": true}})),
             1 => ("user/delete", json!({"name": "bob"})),
@@ -243,7 +269,8 @@ impl History {
                 ("role/grant", json!({"name": role, "perm": permission}))
             }
         };
-        let caller = self.unprivileged().filter(|_| self.one_in(3));
+
+        let caller = self.maybe_unprivileged_user().filter(|_| self.chance_one_in(3));
         let _ = caller.as_ref().unwrap_or(&self.root).send(&format!("auth/{path}"), &request);
     }
 
@@ -253,9 +280,11 @@ impl History {
             self.root = self.root.login("root", PASSWORD);
             return;
         }
+
         if !std::mem::replace(&mut self.has_accounts, true) {
             self.create_accounts();
         }
+
         self.root.call("auth/enable", &json!({}));
         self.root = self.root.login("root", PASSWORD);
         self.alice = Some(self.root.login("alice", PASSWORD));

@@ -1,5 +1,5 @@
-//! The stream of a cluster that is written to all the time. `ETCDR_TEST_ROUNDS=60` for an hour of
-//! each test.
+//! The change archive under a continuous write load. Set `ETCDR_TEST_ROUNDS=60` to run each looping
+//! test for an hour.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,154 +21,187 @@ use etcdr_tests::workload::{Churn, Rng};
 use etcdr_tests::{rounds, versions};
 use tokio::runtime::Runtime;
 
-use super::{archived, durable, restored, streaming};
+use super::{archived, durable_revision, restored, streaming};
 use crate::hash_of;
 
-/// Time between two changes: what 300 Kubernetes nodes make.
-const EACH: Duration = Duration::from_millis(24);
-/// In so many rounds, history is compacted once.
-const COMPACTED_EVERY: usize = 5;
-/// Revisions that a compaction leaves.
-const LEFT: i64 = 5000;
-/// Bytes of memory that may come on top of what is in use after a quarter of the time.
-const GROWTH: u64 = 12 << 20;
+/// The time between two changes, which matches the write rate of 300 Kubernetes nodes.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(24);
+/// The number of rounds between two compactions.
+const ROUNDS_PER_COMPACTION: usize = 5;
+/// The number of recent revisions that a compaction keeps.
+const RETAINED_REVISIONS: i64 = 5000;
+/// The limit on the growth of the agent's memory after the first quarter of the test.
+const MAX_MEMORY_GROWTH_BYTES: u64 = 12 << 20;
 
-/// A round takes a minute where many are asked for.
-fn length_of_a_round() -> Duration {
+/// Returns the length of a round: a minute if `ETCDR_TEST_ROUNDS` is set, and otherwise 10 seconds.
+fn round_duration() -> Duration {
     Duration::from_secs(if rounds(0) > 0 { 60 } else { 10 })
 }
 
-/// What a cluster said of itself: its HashKV and compact revision, by revision.
-type Said = BTreeMap<i64, (u64, i64)>;
+/// The HashKV and compact revision that a cluster reported for each sampled revision.
+type HashesByRevision = BTreeMap<i64, (u64, i64)>;
 
-/// Asks for so long, whichever member answers.
-fn ask(cluster: &Cluster, length: Duration) -> Said {
-    let (mut said, began) = (Said::new(), Instant::now());
-    while began.elapsed() < length {
-        said.extend(cluster.endpoints.iter().find_map(|endpoint| hash_now(cluster, endpoint)));
+/// Samples the cluster's HashKV twice a second for `duration`, from the first member that responds.
+fn sample_hashes(cluster: &Cluster, duration: Duration) -> HashesByRevision {
+    let mut hashes = HashesByRevision::new();
+    let started = Instant::now();
+    while started.elapsed() < duration {
+        hashes
+            .extend(cluster.endpoints.iter().find_map(|endpoint| current_hash(cluster, endpoint)));
         std::thread::sleep(Duration::from_millis(500));
     }
-    said
+    hashes
 }
 
-fn hash_now(cluster: &Cluster, endpoint: &str) -> Option<(i64, (u64, i64))> {
-    let ask = |args: &[&str]| {
+/// Returns a member's current revision and its HashKV, or `None` if the member does not respond.
+fn current_hash(cluster: &Cluster, endpoint: &str) -> Option<(i64, (u64, i64))> {
+    let query = |args: &[&str]| {
         let flags = ["--command-timeout=2s", "--dial-timeout=1s", "-w", "json"];
-        let said = cluster.ctl_at(endpoint, &[&flags, args].concat());
-        (said.code == 0).then(|| said.json())
+        let output = cluster.ctl_at(endpoint, &[&flags, args].concat());
+        (output.code == 0).then(|| output.json())
     };
-    let revision = ask(&["get", "no-such-key"])?["header"]["revision"].as_i64()?;
-    let answer = ask(&["endpoint", "hashkv", "--rev", &revision.to_string()])?;
-    let kv = &answer[0]["HashKV"];
+    let revision = query(&["get", "no-such-key"])?["header"]["revision"].as_i64()?;
+    let response = query(&["endpoint", "hashkv", "--rev", &revision.to_string()])?;
+    let kv = &response[0]["HashKV"];
     Some((revision, (kv["hash"].as_u64()?, kv["compact_revision"].as_i64().unwrap_or(0))))
 }
 
-/// Ends an agent, a member or the store for a fifth of a round. It is asked all the time what the
-/// cluster holds.
-fn round(
+/// Stops an agent, a member or the storage backend for the first fifth of a round. Returns the
+/// HashKV values that were sampled throughout the round.
+fn run_outage_round(
     number: usize,
     cluster: &mut Cluster,
     agents: &mut [Agent],
     s3: &mut S3,
-    place: &Backup,
-) -> Said {
-    let (length, who) = (length_of_a_round(), number / 3 % agents.len());
+    backup: &Backup,
+) -> HashesByRevision {
+    let duration = round_duration();
+    let index = number / 3 % agents.len();
     match number % 3 {
-        0 => agents[who].kill(),
-        1 => cluster.kill_member(who),
+        0 => agents[index].kill(),
+        1 => cluster.kill_member(index),
         _ => s3.stop(),
     }
-    let mut said = ask(cluster, length / 5);
+    let mut hashes = sample_hashes(cluster, duration / 5);
+
     match number % 3 {
-        0 => agents[who].start(place),
-        1 => cluster.start_member(who),
+        0 => agents[index].start(backup),
+        1 => cluster.start_member(index),
         _ => s3.start_again(),
     }
-    if number % COMPACTED_EVERY == COMPACTED_EVERY - 1 {
-        let revision = (cluster.revision() - LEFT).max(2).to_string();
+
+    if number % ROUNDS_PER_COMPACTION == ROUNDS_PER_COMPACTION - 1 {
+        let revision = (cluster.revision() - RETAINED_REVISIONS).max(2).to_string();
         cluster.ctl(&["compaction", &revision]);
     }
-    said.extend(ask(cluster, length * 4 / 5));
-    said
+    hashes.extend(sample_hashes(cluster, duration * 4 / 5));
+    hashes
 }
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn whoever_ends_under_load_every_revision_is_there() {
+fn every_revision_survives_outages_under_load() {
     let mut s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let agent = |(number, endpoint): (usize, &String)| {
+    backup.watch(&cluster);
+
+    let start_agent = |(number, endpoint): (usize, &String)| {
         let name = format!("a{number}");
-        let mut agent = streaming(&place, &name, endpoint);
-        agent.config["agent"]["state_dir"] = place.path(&format!("{name}.state")).into();
+        let mut agent = streaming(&backup, &name, endpoint);
+        agent.config["agent"]["state_dir"] = backup.path(&format!("{name}.state")).into();
         agent.write();
-        agent.start(&place);
+        agent.start(&backup);
         agent
     };
-    let mut agents: Vec<_> = cluster.endpoints.iter().enumerate().map(agent).collect();
-    let log = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
-    let begun = |agents: &[Agent]| agents.iter().any(|agent| durable(agent).is_some());
-    until("a history", || begun(&agents), || log(&agents));
-    let churn = Churn::start(&cluster.endpoints, EACH);
-    let (mut said, count) = (Said::new(), rounds(3));
-    for number in 0..count {
-        said.extend(round(number, &mut cluster, &mut agents, &mut s3, &place));
+    let mut agents: Vec<_> = cluster.endpoints.iter().enumerate().map(start_agent).collect();
+    let logs = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
+    let is_archiving =
+        |agents: &[Agent]| agents.iter().any(|agent| durable_revision(agent).is_some());
+    until("a history", || is_archiving(&agents), || logs(&agents));
+
+    let churn = Churn::start(&cluster.endpoints, CHANGE_INTERVAL);
+    let mut hashes = HashesByRevision::new();
+    let round_count = rounds(3);
+    for number in 0..round_count {
+        hashes.extend(run_outage_round(number, &mut cluster, &mut agents, &mut s3, &backup));
     }
     drop(churn);
     archived(&cluster, &agents);
-    // They started at once, and each tried the store: none takes another's trial for a fault.
-    assert!(!log(&agents).contains(wording("log.single-agent-only")), "{}", log(&agents));
-    let all: Vec<_> = said.into_iter().collect();
+
+    // The agents probed the storage concurrently. None may mistake another's probe for a fault.
+    assert!(!logs(&agents).contains(wording("log.single-agent-only")), "{}", logs(&agents));
+
+    let all_hashes: Vec<_> = hashes.into_iter().collect();
     let mut rng = Rng(3);
-    let some: Vec<_> = (0..(count * 4).min(200)).map(|_| all[rng.below(all.len())]).collect();
+    let sample: Vec<_> =
+        (0..(round_count * 4).min(200)).map(|_| all_hashes[rng.below(all_hashes.len())]).collect();
     eprintln!(
         "{} of {} revisions are restored, up to {}",
-        some.len(),
-        all.len(),
+        sample.len(),
+        all_hashes.len(),
         cluster.revision()
     );
-    let (next, same) = (AtomicUsize::new(0), AtomicUsize::new(0));
+
+    let next_index = AtomicUsize::new(0);
+    let exact_matches = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                while let Some((revision, live)) = some.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let to = format!("{revision}-{:?}", std::thread::current().id());
-                    let receipt = restored(&place, &format!("@r{revision}"), &to);
-                    let (hash, compacted) = hash_of(&receipt);
-                    // Agents see a compaction some seconds later. Until then, there is more history
-                    // than there was, and the hash is that of what a compaction leaves of it.
-                    assert!(compacted <= live.1, "at {revision}: {compacted}, {live:?}");
-                    let dir = place.path(&format!("restored/{to}"));
-                    if compacted == live.1 {
-                        assert_eq!(hash, live.0, "at {revision}");
-                        same.fetch_add(1, Ordering::Relaxed);
-                    } else {
-                        let left = hash_after_compaction(&dir, *revision, live.1);
-                        assert_eq!(left, live.0, "at {revision}, compacted {compacted}, {live:?}");
+                while let Some((revision, live_hash)) =
+                    sample.get(next_index.fetch_add(1, Ordering::Relaxed))
+                {
+                    if assert_restored_hash(&backup, *revision, *live_hash) {
+                        exact_matches.fetch_add(1, Ordering::Relaxed);
                     }
-                    std::fs::remove_dir_all(dir).unwrap();
                 }
             });
         }
     });
-    let same = same.into_inner();
-    eprintln!("all have the hash that the cluster said, {same} of them as they are");
-    let least = if count < COMPACTED_EVERY { some.len() } else { some.len() * 9 / 10 };
-    assert!(same >= least, "{same} of {}", some.len());
+
+    let exact_matches = exact_matches.into_inner();
+    eprintln!("all have the hash that the cluster said, {exact_matches} of them as they are");
+    let min_exact_matches =
+        if round_count < ROUNDS_PER_COMPACTION { sample.len() } else { sample.len() * 9 / 10 };
+    assert!(exact_matches >= min_exact_matches, "{exact_matches} of {}", sample.len());
 }
 
-/// The hash of a data directory that no etcd has opened, as if its history were compacted.
+/// Restores `revision`, and checks it against the HashKV that the cluster reported. Returns `true`
+/// if the compact revisions were equal, so that the hashes could be compared directly.
+fn assert_restored_hash(backup: &Backup, revision: i64, live_hash: (u64, i64)) -> bool {
+    let target_name = format!("{revision}-{:?}", std::thread::current().id());
+    let receipt = restored(backup, &format!("@r{revision}"), &target_name);
+    let (hash, compacted) = hash_of(&receipt);
+
+    // Agents detect a compaction a few seconds late. Until then, a restore has more history than
+    // the cluster had, so its hash is computed as if it were compacted.
+    assert!(compacted <= live_hash.1, "at {revision}: {compacted}, {live_hash:?}");
+    let dir = backup.path(&format!("restored/{target_name}"));
+    let is_exact = compacted == live_hash.1;
+    if is_exact {
+        assert_eq!(hash, live_hash.0, "at {revision}");
+    } else {
+        let compacted_hash = hash_after_compaction(&dir, revision, live_hash.1);
+        assert_eq!(
+            compacted_hash, live_hash.0,
+            "at {revision}, compacted {compacted}, {live_hash:?}"
+        );
+    }
+
+    std::fs::remove_dir_all(dir).unwrap();
+    is_exact
+}
+
+/// Returns the HashKV that a freshly restored data directory would have after a compaction.
 fn hash_after_compaction(dir: &str, revision: i64, compacted: i64) -> u64 {
     let db = LocalFile::open(Path::new(dir).join("member/snap/db").as_path()).unwrap();
-    let found = former_hash_kv(&Db::open(db).unwrap(), Revision(revision), compacted, 1);
-    found.unwrap().hash.into()
+    let result = former_hash_kv(&Db::open(db).unwrap(), Revision(revision), compacted, 1);
+    result.unwrap().hash.into()
 }
 
-/// The age of the newest archived moment, in seconds.
-fn age(agent: &Agent) -> Option<f64> {
+/// Returns the age of the newest archived point in time, from the agent's metrics.
+fn archive_age_seconds(agent: &Agent) -> Option<f64> {
     let text = agent.get("/metrics").1;
     let line = text.lines().find(|line| line.starts_with("etcdr_stream_age_seconds"))?;
     line.rsplit(' ').next()?.parse().ok()
@@ -176,65 +209,80 @@ fn age(agent: &Agent) -> Option<f64> {
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn an_agent_stays_small_and_seconds_behind() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn agent_memory_and_archive_lag_stay_bounded_under_load() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let mut agent = streaming(&place, "one", cluster.endpoint());
+    backup.watch(&cluster);
+    let mut agent = streaming(&backup, "one", cluster.endpoint());
     agent.config["stream"] = serde_json::json!({ "enabled": true });
     agent.write();
-    agent.start(&place);
-    until("a history", || durable(&agent).is_some(), || agent.said());
-    // In a short run there must be a change nearly always when the agent looks, as there is now and
-    // then in an hour.
-    let whole = rounds(0) > 0;
-    let churn = Churn::start(&cluster.endpoints, if whole { EACH } else { EACH / 12 });
-    let length = length_of_a_round() * u32::try_from(rounds(2)).unwrap();
-    let (mut ages, mut early, began) = (Vec::new(), None, Instant::now());
-    while began.elapsed() < length {
+    agent.start(&backup);
+    until("a history", || durable_revision(&agent).is_some(), || agent.said());
+
+    // A short run uses a higher write rate, so that a change is nearly always in flight when the
+    // agent checks the cluster. An hour-long run hits that case occasionally at the normal rate.
+    let is_full_run = rounds(0) > 0;
+    let churn = Churn::start(
+        &cluster.endpoints,
+        if is_full_run { CHANGE_INTERVAL } else { CHANGE_INTERVAL / 12 },
+    );
+    let duration = round_duration() * u32::try_from(rounds(2)).unwrap();
+    let mut ages = Vec::new();
+    let mut early_memory = None;
+    let started = Instant::now();
+    while started.elapsed() < duration {
         std::thread::sleep(Duration::from_secs(1));
-        ages.push(age(&agent).expect("an age"));
-        if began.elapsed() > length / 4 {
-            early.get_or_insert_with(|| agent.memory());
+        ages.push(archive_age_seconds(&agent).expect("an age"));
+        if started.elapsed() > duration / 4 {
+            early_memory.get_or_insert_with(|| agent.memory());
         }
     }
     drop(churn);
+
     ages.sort_by(f64::total_cmp);
-    let [half, most] = [500, 990].map(|permille| ages[(ages.len() - 1) * permille / 1000]);
-    let (early, late) = (early.expect("it was long enough"), agent.memory());
-    eprintln!("behind by {half:.1} s, and {most:.1} s at most in 99 of 100 seconds");
-    eprintln!("memory in bytes: {early} after a quarter of {length:?}, {late} at the end");
-    assert!(late < early + GROWTH, "{early} bytes have become {late}");
-    // Of a few seconds, the slowest say more of the machine.
-    let (behind, limit) = if whole { (most, 10.0) } else { (half, 7.0) };
+    let [median_age, p99_age] = [500, 990].map(|permille| ages[(ages.len() - 1) * permille / 1000]);
+    let early_memory = early_memory.expect("it was long enough");
+    let late_memory = agent.memory();
+    eprintln!("behind by {median_age:.1} s, and {p99_age:.1} s at most in 99 of 100 seconds");
+    eprintln!(
+        "memory in bytes: {early_memory} after a quarter of {duration:?}, {late_memory} at the end"
+    );
+    assert!(
+        late_memory < early_memory + MAX_MEMORY_GROWTH_BYTES,
+        "{early_memory} bytes have become {late_memory}"
+    );
+    // In a short run, the slowest samples mostly reflect the load on the host, so use the median.
+    let (behind, limit) = if is_full_run { (p99_age, 10.0) } else { (median_age, 7.0) };
     assert!(behind <= limit, "{behind} s behind, with an interval of 5 s");
 }
 
-/// Most bytes that an answer of a watch may have (docs/format.md): what is larger comes to the
-/// repository with a snapshot.
-const ANSWER: usize = 64 << 20;
+/// The size limit of a watch response (see docs/format.md). A larger change reaches the repository
+/// through a snapshot instead.
+const MAX_WATCH_RESPONSE_BYTES: usize = 64 << 20;
 
 #[test]
 #[ignore = "extended: slow"]
-fn what_etcd_takes_is_restored_however_large_it_is() {
-    let mut place = Backup::new();
+fn very_large_keys_values_and_transactions_are_restored() {
+    let mut backup = Backup::new();
     let server_args = ["--max-request-bytes=100000000", super::LONG_REQUEST_TIMEOUT];
     let server_args = server_args.map(str::to_owned).to_vec();
     let extra = Extra { server_args, ..Extra::default() };
-    let dir = PathBuf::from(place.path("live"));
+    let dir = PathBuf::from(backup.path("live"));
     let cluster = Cluster::new_with(versions::newest(), 1, &dir, extra);
     cluster.ctl(&["put", "/a", "1"]);
-    place.watch(&cluster);
-    let mut agents = [streaming(&place, "one", cluster.endpoint())];
-    agents[0].start(&place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
-    let (runtime, mut rng) = (Runtime::new().unwrap(), Rng(5));
+    backup.watch(&cluster);
+    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    agents[0].start(&backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+
+    let runtime = Runtime::new().unwrap();
+    let mut rng = Rng(5);
     let mut options = ConnectOptions::new(cluster.endpoint());
     options.command_timeout = Duration::from_secs(60);
     let client = runtime.block_on(Client::connect(&options)).unwrap();
     let mut bytes = |size: usize| Bytes::from(rng.bytes(size));
-    let mut seen = Vec::new();
+    let mut cases = Vec::new();
     for (name, pairs) in [
         ("a small one", vec![("/a".into(), bytes(3 << 20))]),
         ("after it, a larger one", vec![("/b".into(), bytes(15 << 20))]),
@@ -244,19 +292,23 @@ fn what_etcd_takes_is_restored_however_large_it_is() {
             "a large transaction",
             (0..30).map(|n| (format!("/t/{n}").into(), bytes(1 << 20))).collect(),
         ),
-        ("more than one answer may have", vec![("/d".into(), bytes(ANSWER + (1 << 20)))]),
+        (
+            "more than one answer may have",
+            vec![("/d".into(), bytes(MAX_WATCH_RESPONSE_BYTES + (1 << 20)))],
+        ),
         ("a small one after it", vec![("/a".into(), bytes(3))]),
     ] {
         let revision = runtime.block_on(client.writer().txn_put(pairs, 0)).unwrap().0;
-        seen.push((name, revision, cluster.hash_kv(revision)[0]));
+        cases.push((name, revision, cluster.hash_kv(revision)[0]));
     }
     runtime.block_on(client.writer().delete_range("\0", "\0")).unwrap();
     let last = archived(&cluster, &agents);
-    seen.push(("all deleted", last, cluster.hash_kv(last)[0]));
-    for (name, revision, live) in &seen {
-        let receipt = restored(&place, &format!("@r{revision}"), &revision.to_string());
-        assert_eq!(hash_of(&receipt), *live, "{name}");
-        std::fs::remove_dir_all(place.path(&format!("restored/{revision}"))).unwrap();
+    cases.push(("all deleted", last, cluster.hash_kv(last)[0]));
+
+    for (name, revision, live_hash) in &cases {
+        let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
+        assert_eq!(hash_of(&receipt), *live_hash, "{name}");
+        std::fs::remove_dir_all(backup.path(&format!("restored/{revision}"))).unwrap();
     }
-    place.run(&["verify", "--stream", "--level", "semantic"]).ok();
+    backup.run(&["verify", "--stream", "--level", "semantic"]).ok();
 }

@@ -12,10 +12,11 @@ use serde_json::json;
 
 use super::{archived, archiving};
 
+/// Reads all deletions from the change archive.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn read_deletions(place: &Backup) -> KeyHistoryReport {
-    let identities = Identities::read(&[PathBuf::from(place.path("keys/identity.txt"))]).unwrap();
-    let location: Location = place.repository.parse().unwrap();
+fn read_deletions(backup: &Backup) -> KeyHistoryReport {
+    let identities = Identities::read(&[PathBuf::from(backup.path("keys/identity.txt"))]).unwrap();
+    let location: Location = backup.repository.parse().unwrap();
     let cluster = ClusterName::default();
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -27,19 +28,21 @@ fn read_deletions(place: &Backup) -> KeyHistoryReport {
 
 #[test]
 #[ignore = "extended: an agent and many etcdctl calls"]
-fn a_deleted_namespace_is_offered_from_before_its_deletion_timestamp() {
-    let mut place = Backup::new();
-    let (cluster, agents) = archiving(&mut place, |_| ());
+fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
+    let mut backup = Backup::new();
+    let (cluster, agents) = archiving(&mut backup, |_| ());
     let put = |key: &str, deleted_at: Option<&str>| {
         let object =
             json!({"metadata": {"name": "x", "uid": "7", "deletionTimestamp": deleted_at}});
         cluster.ctl(&["put", &format!("/registry/{key}"), &object.to_string()]);
     };
     let delete = |key: &str| cluster.ctl(&["del", &format!("/registry/{key}")]);
+
     for key in ["namespaces/shop", "secrets/shop/db", "events/blog/e", "secrets/blog/old"] {
         put(key, None);
     }
     delete("secrets/blog/old");
+
     let before = cluster.revision();
     put("namespaces/shop", Some("2026-12-24T01:43:40Z"));
     for key in ["secrets/shop/db", "events/blog/e", "namespaces/shop"] {
@@ -47,21 +50,21 @@ fn a_deleted_namespace_is_offered_from_before_its_deletion_timestamp() {
     }
     archived(&cluster, &agents);
 
-    let history = read_deletions(&place);
+    let history = read_deletions(&backup);
     let deletion = last_mass_deletion(&history).unwrap();
 
     assert!(history.changes.iter().all(|change| !change.key.contains("/events/")));
     assert_eq!(deletion.before.0, before);
     assert_eq!(deletion.keys, ["/registry/namespaces/shop", "/registry/secrets/shop/db"]);
-    place.run(&["stream", "history", "/"]).ok().saying(&format!("get @r{before} "));
+    backup.run(&["stream", "history", "/"]).ok().saying(&format!("get @r{before} "));
 
-    // Both forms of the arguments select the same objects.
+    // Selecting by namespace and selecting by prefix restore the same objects.
     let by_prefix = MassDeletion { namespace: None, ..deletion.clone() };
     for arguments in [deletion.undelete_arguments(), by_prefix.undelete_arguments()] {
         let source = format!("@r{before}");
         let mut command = vec!["undelete", &source, "--yes"];
         command.extend(arguments.iter().map(String::as_str));
-        place.run(&command).ok();
+        backup.run(&command).ok();
 
         let keys = cluster.ctl(&["get", "/registry/", "--prefix", "--keys-only"]);
         assert_eq!(keys.split_whitespace().collect::<Vec<_>>(), deletion.keys, "{arguments:?}");

@@ -1,4 +1,5 @@
-//! What archived changes need is never deleted, and a wrong clock makes nothing old.
+//! Retention of the change archive. Pruning never deletes a snapshot that archived changes need,
+//! and a wrong clock does not make changes expire.
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -12,297 +13,333 @@ use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-use super::{archived, archiving, durable, in_a_second, restored, segments, streaming};
+use super::{archived, archiving, durable_revision, in_a_second, restored, segments, streaming};
 use crate::hash_of;
 
-/// Some days later, for commands: their clock is ahead.
+/// Runs commands with a clock that is some days ahead.
 pub(crate) struct Later {
-    clock: (String, String),
+    /// The name and value of the environment variable that shifts the clock.
+    clock_env: (String, String),
     days: i64,
 }
 
 impl Later {
-    pub(crate) fn new(place: &Backup, days: i64) -> Self {
-        Self { clock: clock::ahead(Path::new(&place.path("")), days * 86400), days }
+    pub(crate) fn new(backup: &Backup, days: i64) -> Self {
+        Self { clock_env: clock::ahead(Path::new(&backup.path("")), days * 86400), days }
     }
 
-    pub(crate) fn run(&self, place: &Backup, args: &[&str]) -> Said {
-        finish(place.command(args).env(&self.clock.0, &self.clock.1), &[])
+    pub(crate) fn run(&self, backup: &Backup, args: &[&str]) -> Said {
+        finish(backup.command(args).env(&self.clock_env.0, &self.clock_env.1), &[])
     }
 
-    /// Takes a snapshot; what is new is as old as the clock says.
-    pub(crate) fn save(&self, place: &Backup) -> String {
-        self.making(place, &["snapshot", "save"]).stdout_text().trim().to_owned()
+    /// Takes a snapshot at the shifted time, and returns its ID.
+    pub(crate) fn save(&self, backup: &Backup) -> String {
+        self.run_and_redate(backup, &["snapshot", "save"]).stdout_text().trim().to_owned()
     }
 
-    fn making(&self, place: &Backup, args: &[&str]) -> Said {
-        let before = place.objects();
-        let said = self.run(place, args).ok();
-        for key in place.objects().iter().filter(|key| !before.contains(key)) {
+    /// Runs a command, and shifts the modification time of the objects that it creates.
+    fn run_and_redate(&self, backup: &Backup, args: &[&str]) -> Said {
+        let before = backup.objects();
+        let output = self.run(backup, args).ok();
+        for key in backup.objects().iter().filter(|key| !before.contains(key)) {
             let mut touch = command("touch");
-            touch.args(["-d", &format!("{} days", self.days)]).arg(place.object(key));
+            touch.args(["-d", &format!("{} days", self.days)]).arg(backup.object(key));
             finish(&mut touch, &[]).ok();
         }
-        said
+        output
     }
 }
 
-/// Makes a snapshot that is newer than the archived changes, and that none can be added to.
-type Newer = fn(&Backup, &Later);
+/// A function that creates a snapshot that is newer than the changes but cannot be their base.
+type CreateNewerSnapshot = fn(&Backup, &Later);
 
 #[test]
 #[ignore = "extended: slow"]
-fn no_snapshot_takes_the_place_of_one_that_changes_are_added_to() {
-    let cases: [(&str, Newer); 3] = [
-        ("folded", |place, later| {
-            later.making(place, &["stream", "fold", "now"]);
+fn prune_keeps_archive_base_despite_newer_unusable_snapshot() {
+    let cases: [(&str, CreateNewerSnapshot); 3] = [
+        ("folded", |backup, later| {
+            later.run_and_redate(backup, &["stream", "fold", "now"]);
         }),
-        ("imported", |place, later| {
-            let file = place.path("old.db");
-            place.run(&["snapshot", "export", "latest", &file]).ok();
-            later.making(place, &["snapshot", "import", &file]);
+        ("imported", |backup, later| {
+            let file = backup.path("old.db");
+            backup.run(&["snapshot", "export", "latest", &file]).ok();
+            later.run_and_redate(backup, &["snapshot", "import", &file]);
         }),
-        ("damaged", |place, later| {
-            let id = later.save(place);
-            let named = |key: &String| !key.contains("/manifests/") && key.contains(&id);
-            let image = place.object(&place.objects().into_iter().find(named).unwrap());
+        ("damaged", |backup, later| {
+            let id = later.save(backup);
+            let is_snapshot_data = |key: &String| !key.contains("/manifests/") && key.contains(&id);
+            let image =
+                backup.object(&backup.objects().into_iter().find(is_snapshot_data).unwrap());
             let mut bytes = std::fs::read(&image).unwrap();
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
             std::fs::write(&image, bytes).unwrap();
-            later.run(place, &["audit", "--level", "object"]).ends_with(20);
+            later.run(backup, &["audit", "--level", "object"]).ends_with(20);
         }),
     ];
-    for (name, newer) in cases {
-        let mut place = Backup::new();
-        let (cluster, mut agents) = archiving(&mut place, |_| ());
+    for (name, create_newer_snapshot) in cases {
+        let mut backup = Backup::new();
+        let (cluster, mut agents) = archiving(&mut backup, |_| ());
         (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
         let last = archived(&cluster, &agents);
         agents[0].kill();
-        let live = cluster.hash_kv(last)[0];
-        let all = segments(&place, "live");
-        let later = Later::new(&place, 30);
-        let prune = || later.run(&place, &["prune", "--keep-last", "1"]);
-        // Nothing was stored since: what is old is the clock's fault.
+
+        let live_hash = cluster.hash_kv(last)[0];
+        let short_segments = segments(&backup, "live");
+        let later = Later::new(&backup, 30);
+        let prune = || later.run(&backup, &["prune", "--keep-last", "1"]);
+
+        // Nothing has been stored since, so the changes might look old only due to a wrong clock.
         prune();
-        newer(&place, &later);
+        create_newer_snapshot(&backup, &later);
         prune();
-        assert_eq!(segments(&place, "live"), all, "{name}");
-        let receipt = restored(&place, &format!("@r{last}"), "there");
-        assert_eq!(hash_of(&receipt), live, "{name}");
-        // A snapshot by a member makes all of it old, a week later.
-        later.save(&place);
-        let later = Later::new(&place, 60);
-        later.save(&place);
-        later.run(&place, &["prune", "--keep-last", "1"]);
-        assert_eq!(segments(&place, "live"), Vec::<String>::new(), "{name}");
-        // That it was needed is no hold, which somebody could have taken away.
-        let later = Later::new(&place, 61);
-        later.save(&place);
-        let said = later.run(&place, &["prune", "--keep-last", "1"]);
-        assert!(!said.stderr.contains(wording("prune.hold-missing")), "{}", said.stderr);
+        assert_eq!(segments(&backup, "live"), short_segments, "{name}");
+        let receipt = restored(&backup, &format!("@r{last}"), "there");
+        assert_eq!(hash_of(&receipt), live_hash, "{name}");
+
+        // A snapshot taken from a member supersedes the changes, which expire a week later.
+        later.save(&backup);
+        let later = Later::new(&backup, 60);
+        later.save(&backup);
+        later.run(&backup, &["prune", "--keep-last", "1"]);
+        assert_eq!(segments(&backup, "live"), Vec::<String>::new(), "{name}");
+
+        // The former base snapshot must not be reported as a hold that has gone missing.
+        let later = Later::new(&backup, 61);
+        later.save(&backup);
+        let output = later.run(&backup, &["prune", "--keep-last", "1"]);
+        assert!(!output.stderr.contains(wording("prune.hold-missing")), "{}", output.stderr);
     }
 }
 
 #[test]
-fn the_newest_moment_is_of_the_restored_cluster_whatever_the_clock_of_the_lost_one_said() {
-    let mut place = Backup::new();
-    let (clock, library) = clock::ahead(Path::new(&place.path("")), 2 * 3600);
-    place.set(&clock, &library);
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn now_resolves_to_new_cluster_despite_fast_clock_of_lost_cluster() {
+    let mut backup = Backup::new();
+    let (variable, library) = clock::ahead(Path::new(&backup.path("")), 2 * 3600);
+    backup.set(&variable, &library);
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     archived(&cluster, &agents);
     agents[0].kill();
     drop(cluster);
-    place.unset(&clock);
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("new")));
-    let mut agents = [streaming(&place, "new", cluster.endpoint())];
-    agents[0].start(&place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
+    backup.unset(&variable);
+
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("new")));
+    let mut agents = [streaming(&backup, "new", cluster.endpoint())];
+    agents[0].start(&backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
     cluster.ctl(&["put", "/new", "1"]);
     let last = archived(&cluster, &agents);
-    let receipt = restored(&place, "now", "now");
+
+    let receipt = restored(&backup, "now", "now");
     assert_eq!(receipt["plan"]["revision"], last);
     assert_eq!(hash_of(&receipt), cluster.hash_kv(last)[0]);
 }
 
 #[test]
-fn a_lost_record_is_found_again_beside_older_and_imported_snapshots() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-    place.watch(&cluster);
+fn lost_timeline_record_is_rebuilt_despite_older_and_imported_snapshots() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    backup.watch(&cluster);
     cluster.ctl(&["put", "/a", "1"]);
-    place.run(&["snapshot", "save", &place.path("old.db")]).ok();
+    backup.run(&["snapshot", "save", &backup.path("old.db")]).ok();
     cluster.ctl(&["put", "/a", "2"]);
-    let mut agents = [streaming(&place, "one", cluster.endpoint())];
-    agents[0].start(&place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
-    place.run(&["snapshot", "import", &place.path("old.db")]).ok();
+
+    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    agents[0].start(&backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    backup.run(&["snapshot", "import", &backup.path("old.db")]).ok();
     (0..3).for_each(|n| drop(cluster.ctl(&["put", "/b", &n.to_string()])));
     let last = archived(&cluster, &agents);
-    let live = cluster.hash_kv(last - 1)[0];
+    let live_hash = cluster.hash_kv(last - 1)[0];
     agents[0].kill();
-    let records = |key: &String| key.contains("/deltas/histories/");
-    let record = place.objects().into_iter().find(records).unwrap();
-    let said = std::fs::read(place.object(&record)).unwrap();
-    std::fs::remove_file(place.object(&record)).unwrap();
-    let receipt = restored(&place, &format!("@r{}", last - 1), "without");
-    assert_eq!(hash_of(&receipt), live);
-    // Earlier versions did not note in a segment how its history began.
-    super::stored_segments::forget_beginnings(&place);
-    let receipt = restored(&place, &format!("@r{}", last - 1), "guessed");
-    assert_eq!(hash_of(&receipt), live);
-    // The agent writes the same record again, and goes on with the same history.
-    agents[0].start(&place);
+
+    let is_record = |key: &String| key.contains("/deltas/histories/");
+    let record = backup.objects().into_iter().find(is_record).unwrap();
+    let original_record = std::fs::read(backup.object(&record)).unwrap();
+    std::fs::remove_file(backup.object(&record)).unwrap();
+    let receipt = restored(&backup, &format!("@r{}", last - 1), "without");
+    assert_eq!(hash_of(&receipt), live_hash);
+
+    // Earlier versions did not record the start of the timeline in each segment.
+    super::stored_segments::remove_timeline_origins(&backup);
+    let receipt = restored(&backup, &format!("@r{}", last - 1), "guessed");
+    assert_eq!(hash_of(&receipt), live_hash);
+
+    // The agent writes the same record again, and continues the same timeline.
+    agents[0].start(&backup);
     cluster.ctl(&["put", "/b", "last"]);
     archived(&cluster, &agents);
     let base =
         |json: &[u8]| serde_json::from_slice::<serde_json::Value>(json).unwrap()["base"].clone();
-    let again: Vec<_> = place.objects().into_iter().filter(records).collect();
-    assert_eq!(again, std::slice::from_ref(&record));
-    assert_eq!(base(&std::fs::read(place.object(&record)).unwrap()), base(&said));
+    let records: Vec<_> = backup.objects().into_iter().filter(is_record).collect();
+    assert_eq!(records, std::slice::from_ref(&record));
+    assert_eq!(base(&std::fs::read(backup.object(&record)).unwrap()), base(&original_record));
 }
 
-/// A machine that stood still reads afterwards what was changed meanwhile.
+/// A suspended agent reads the changes only after it resumes, so their timestamps are too late.
 #[test]
 #[ignore = "extended: slow"]
-fn what_was_changed_while_the_agent_stood_still_is_late() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn changes_made_while_agent_was_suspended_are_marked_late() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     cluster.ctl(&["put", "/a", "first"]);
     archived(&cluster, &agents);
+
     agents[0].process().signal("STOP");
     cluster.ctl(&["put", "/a", "unseen"]);
-    let moment = in_a_second();
+    let point_in_time = in_a_second();
     sleep(Duration::from_secs(6));
     agents[0].process().signal("CONT");
     let last = archived(&cluster, &agents);
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0", "--dry-run"];
-    let said = place.run(&[&["restore", &moment, "-o", "json"], &flags[..]].concat());
-    said.with_notice("pitr.next_change_late");
-    let history = place.json(&["stream", "history", "/a"]);
+
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--dry-run"];
+    let output = backup.run(&[&["restore", &point_in_time, "-o", "json"], &flags[..]].concat());
+    output.with_notice("pitr.next_change_late");
+
+    let history = backup.json(&["stream", "history", "/a"]);
     let changes = history["changes"].as_array().unwrap();
-    let late = |revision: i64| {
-        changes.iter().find(|one| one["revision"] == revision).unwrap()["late"] == true
+    let is_late = |revision: i64| {
+        changes.iter().find(|change| change["revision"] == revision).unwrap()["late"] == true
     };
-    assert!(late(last) && !late(last - 1), "{history:#}");
+    assert!(is_late(last) && !is_late(last - 1), "{history:#}");
 }
 
-/// The restored cluster is saved, and its changes are not archived yet.
+/// The restored cluster has a snapshot, but no agent archives its changes yet.
 #[test]
-fn now_is_the_newest_snapshot_of_a_cluster_that_nobody_archives() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn now_resolves_to_snapshot_of_newer_unarchived_cluster() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     archived(&cluster, &agents);
     agents[0].kill();
     drop(cluster);
-    let next = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("next")));
-    place.watch(&next);
+
+    let next = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("next")));
+    backup.watch(&next);
     (0..9).for_each(|n| drop(next.ctl(&["put", "/b", &n.to_string()])));
-    let id = place.save();
-    let receipt = restored(&place, "now", "now");
+    let id = backup.save();
+
+    let receipt = restored(&backup, "now", "now");
     assert_eq!(receipt["plan"]["source"], id.as_str(), "{receipt:#}");
 }
 
 #[test]
-fn damaged_changes_cost_what_follows_them_and_no_more() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn fallback_restores_up_to_corrupt_segment() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     cluster.ctl(&["put", "/a", "1"]);
-    let kept = archived(&cluster, &agents);
-    let live = cluster.hash_kv(kept)[0];
+    let intact_revision = archived(&cluster, &agents);
+    let live_hash = cluster.hash_kv(intact_revision)[0];
     cluster.ctl(&["put", "/a", "2"]);
     archived(&cluster, &agents);
     agents[0].kill();
-    let file = place.object(segments(&place, "live").last().unwrap());
+
+    let file = backup.object(segments(&backup, "live").last().unwrap());
     let mut bytes = std::fs::read(&file).unwrap();
-    let middle = bytes.len() - 40;
-    bytes[middle] ^= 1;
+    let offset = bytes.len() - 40;
+    bytes[offset] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0", "--bump-revision", "0"];
-    place.run(&[&["restore", "now"], &flags[..]].concat()).ends_with(20);
+
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--bump-revision", "0"];
+    backup.run(&[&["restore", "now"], &flags[..]].concat()).ends_with(20);
     let args = [&["restore", "now", "--fallback", "--output", "json"], &flags[..]].concat();
-    let receipt = place.run(&args).ends_with(3).json();
-    assert_eq!((receipt["plan"]["revision"].as_i64(), hash_of(&receipt)), (Some(kept), live));
+    let receipt = backup.run(&args).ends_with(3).json();
+    assert_eq!(
+        (receipt["plan"]["revision"].as_i64(), hash_of(&receipt)),
+        (Some(intact_revision), live_hash)
+    );
 }
 
 #[test]
-fn a_hole_costs_what_was_changed_after_it_and_no_more() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn fallback_restores_up_to_missing_segment() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     let mut hashes = Vec::new();
     for value in ["1", "2", "3"] {
         cluster.ctl(&["put", "/a", value]);
         let last = archived(&cluster, &agents);
         hashes.push((last, cluster.hash_kv(last)[0]));
     }
+
     agents[0].kill();
-    std::fs::remove_file(place.object(&segments(&place, "live")[1])).unwrap();
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0", "--bump-revision", "0"];
-    place.run(&[&["restore", "now"], &flags[..]].concat()).ends_with(21);
-    place.run(&["stream", "status"]).ends_with(3).saying(wording("stream.not-restorable"));
+    std::fs::remove_file(backup.object(&segments(&backup, "live")[1])).unwrap();
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--bump-revision", "0"];
+    backup.run(&[&["restore", "now"], &flags[..]].concat()).ends_with(21);
+    backup.run(&["stream", "status"]).ends_with(3).saying(wording("stream.not-restorable"));
+
     let args = [&["restore", "now", "--fallback", "--output", "json"], &flags[..]].concat();
-    let receipt = place.run(&args).ends_with(3).with_notice("fallback.earlier_revision").json();
+    let receipt = backup.run(&args).ends_with(3).with_notice("fallback.earlier_revision").json();
     let (revision, hash) = hashes[0];
     assert_eq!((receipt["plan"]["revision"].as_i64(), hash_of(&receipt)), (Some(revision), hash));
 }
 
-/// Somebody has started etcd on an empty directory, and the agent went on beside it.
+/// etcd was started on an empty data directory, and the agent continued to archive it.
 #[test]
 fn an_empty_cluster_does_not_hide_the_lost_one() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     let last = archived(&cluster, &agents);
-    let live = cluster.hash_kv(last)[0];
+    let live_hash = cluster.hash_kv(last)[0];
     agents[0].kill();
     drop(cluster);
-    let empty = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("empty")));
-    let mut agents = [streaming(&place, "one", empty.endpoint())];
-    agents[0].start(&place);
-    until("a history", || durable(&agents[0]).is_some(), || agents[0].said());
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0"];
-    let restore = |name: &str| place.run(&[&["restore", name, "--dry-run"], &flags[..]].concat());
-    let said = restore("now").ends_with(3).saying(wording("pitr.unrelated-cluster"));
-    let words = said.stderr.split(|char: char| char.is_whitespace() || char == '`');
-    let other = words.clone().find(|word| word.starts_with("now@")).unwrap().to_owned();
-    let receipt = restored(&place, &other, "lost");
-    assert_eq!(hash_of(&receipt), live, "{other}");
-    let name = format!("@r{last}{}", other.trim_start_matches("now"));
+
+    let empty = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("empty")));
+    let mut agents = [streaming(&backup, "one", empty.endpoint())];
+    agents[0].start(&backup);
+    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0"];
+    let restore = |name: &str| backup.run(&[&["restore", name, "--dry-run"], &flags[..]].concat());
+    let output = restore("now").ends_with(3).saying(wording("pitr.unrelated-cluster"));
+    let words = output.stderr.split(|char: char| char.is_whitespace() || char == '`');
+    let lost_source = words.clone().find(|word| word.starts_with("now@")).unwrap().to_owned();
+    let receipt = restored(&backup, &lost_source, "lost");
+    assert_eq!(hash_of(&receipt), live_hash, "{lost_source}");
+
+    let name = format!("@r{last}{}", lost_source.trim_start_matches("now"));
     restore(&format!("@r{last}")).ends_with(21).saying(&name);
-    assert_eq!(hash_of(&restored(&place, &name, "revision")), live);
+    assert_eq!(hash_of(&restored(&backup, &name, "revision")), live_hash);
 }
 
-/// Changes that are missing must not cost those after them, too.
+/// A missing segment must not make the changes after it unrestorable too.
 #[test]
-fn behind_a_hole_the_snapshot_stays_that_later_moments_begin_with() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn prune_keeps_snapshot_needed_after_missing_segment() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     let put = |times| (0..times).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+
     put(2);
     archived(&cluster, &agents);
-    let before = segments(&place, "live");
+    let before = segments(&backup, "live");
     put(2);
     archived(&cluster, &agents);
-    let lost = segments(&place, "live").into_iter().find(|key| !before.contains(key)).unwrap();
-    let middle = place.save();
+    let lost_segment =
+        segments(&backup, "live").into_iter().find(|key| !before.contains(key)).unwrap();
+
+    let middle_id = backup.save();
     put(2);
-    let seen = archived(&cluster, &agents);
-    let live = cluster.hash_kv(seen)[0];
+    let later_revision = archived(&cluster, &agents);
+    let live_hash = cluster.hash_kv(later_revision)[0];
     put(2);
     let last = archived(&cluster, &agents);
     agents[0].kill();
-    std::fs::remove_file(place.object(&lost)).unwrap();
+
+    std::fs::remove_file(backup.object(&lost_segment)).unwrap();
     cluster.ctl(&["compaction", &last.to_string()]);
-    place.save();
-    place.save();
-    let chosen = |args: &[&str]| {
-        let report = place.json(&[&["prune", "--keep-last", "1"], args].concat());
-        let rows = report["snapshots"].as_array().unwrap().clone();
-        rows.into_iter().map(|row| (row["id"].clone(), row["action"].clone())).collect::<Vec<_>>()
+    backup.save();
+    backup.save();
+
+    let prune_actions = |args: &[&str]| {
+        let report = backup.json(&[&["prune", "--keep-last", "1"], args].concat());
+        let snapshots = report["snapshots"].as_array().unwrap().clone();
+        snapshots
+            .into_iter()
+            .map(|snapshot| (snapshot["id"].clone(), snapshot["action"].clone()))
+            .collect::<Vec<_>>()
     };
-    assert_eq!(chosen(&["--dry-run"]), chosen(&[]));
-    assert!(place.ids().contains(&middle), "{:?}", place.ids());
-    assert_eq!(hash_of(&restored(&place, &format!("@r{seen}"), "seen")), live);
+    assert_eq!(prune_actions(&["--dry-run"]), prune_actions(&[]));
+    assert!(backup.ids().contains(&middle_id), "{:?}", backup.ids());
+    assert_eq!(hash_of(&restored(&backup, &format!("@r{later_revision}"), "seen")), live_hash);
 }
