@@ -1,4 +1,4 @@
-//! One object is put back into a living cluster, as it was.
+//! `etcdr snapshot get` returns the exact value of a key, so that it can be written back to etcd.
 
 mod decode;
 mod diff;
@@ -18,76 +18,85 @@ use serde_json::Value;
 use crate::stream::{archived, archiving};
 
 #[test]
-fn now_is_the_newest_snapshot_where_no_change_is_archived() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-    place.watch(&cluster);
+fn now_resolves_to_latest_snapshot_without_change_archive() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    backup.watch(&cluster);
     cluster.ctl(&["put", "/a", "1"]);
-    let id = place.save();
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0"];
-    let receipt = place.json(&[&["restore", "now"], &flags[..]].concat());
+    let id = backup.save();
+
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0"];
+    let receipt = backup.json(&[&["restore", "now"], &flags[..]].concat());
     assert_eq!(receipt["plan"]["source"], id.as_str(), "{receipt:#}");
-    place.run(&["verify", "now"]).ok();
+    backup.run(&["verify", "now"]).ok();
 }
 
-/// What is no text, ends with a line feed, is nothing else, or is long.
+/// Values that are easy to mangle: binary, ending in a newline, only a newline, and long.
 const VALUES: [&[u8]; 4] = [b"k8s\0\n\x0a\xff\x00", b"two\nlines\n", b"\n", &[7; 70_000]];
 
 #[test]
-fn a_deleted_key_is_put_back_byte_by_byte() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn get_returns_exact_bytes_of_deleted_keys() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+
     let keys: Vec<_> = (0..VALUES.len()).map(|n| format!("/shop/{n}")).collect();
     for (key, value) in keys.iter().zip(VALUES) {
         cluster.ctl_with(&["put", key], value);
     }
     cluster.ctl(&["put", "/shopping", "other"]);
-    let last = cluster.revision();
-    place.save();
-    place.run(&["snapshot", "save", &place.path("plain.db")]).ok();
+    let last_put = cluster.revision();
+    backup.save();
+    backup.run(&["snapshot", "save", &backup.path("plain.db")]).ok();
+
     keys.iter().for_each(|key| drop(cluster.ctl(&["del", key])));
     archived(&cluster, &agents);
     agents[0].kill();
-    let moment = format!("@r{last}");
-    for from in [&moment, "latest", &place.path("plain.db")] {
+
+    let point_in_time = format!("@r{last_put}");
+    for source in [&point_in_time, "latest", &backup.path("plain.db")] {
         for (key, value) in keys.iter().zip(VALUES) {
-            let got = place.run(&["snapshot", "get", from, key]).ok();
-            assert_eq!(got.stdout, value, "{from} {key}");
-            cluster.ctl_with(&["put", key], &got.stdout);
+            let output = backup.run(&["snapshot", "get", source, key]).ok();
+            assert_eq!(output.stdout, value, "{source} {key}");
+            cluster.ctl_with(&["put", key], &output.stdout);
         }
-        let listed = place.json(&["snapshot", "get", from, "/shop/", "--prefix"]);
-        let read = |all: &Value, field: &str| -> Vec<_> {
-            let all = all[field].as_array().unwrap().iter();
-            all.map(|one| one["value"].as_str().unwrap().to_owned()).collect()
+
+        let listed = backup.json(&["snapshot", "get", source, "/shop/", "--prefix"]);
+        let values_of = |report: &Value, field: &str| -> Vec<_> {
+            let entries = report[field].as_array().unwrap().iter();
+            entries.map(|entry| entry["value"].as_str().unwrap().to_owned()).collect()
         };
         let live = cluster.ask(&["get", "/shop/", "--prefix"]);
-        assert_eq!(read(&listed, "keys"), read(&live, "kvs"), "{from}");
+        assert_eq!(values_of(&listed, "keys"), values_of(&live, "kvs"), "{source}");
         assert_eq!(listed["keys"][1]["key"], "/shop/1");
     }
-    // All of them were deleted by one mistake, and others by another one.
-    let before = format!("`etcdr snapshot get {moment} /shop/ --prefix`");
-    place.run(&["stream", "history", "/shop/", "--prefix"]).ok().saying(&before);
-    place.run(&["stream", "history", "/shop/"]).ok().saying(wording("history.add-prefix"));
-    let before = format!("`etcdr snapshot get @r{} /shop/1`", last + 1);
-    place.run(&["stream", "history", "/shop/1"]).ok().saying(&before);
-    // Of another cluster nothing is known, which is another thing than no changes.
+
+    // The suggested revision precedes the first deletion among the selected keys.
+    let hint = format!("`etcdr snapshot get {point_in_time} /shop/ --prefix`");
+    backup.run(&["stream", "history", "/shop/", "--prefix"]).ok().saying(&hint);
+    backup.run(&["stream", "history", "/shop/"]).ok().saying(wording("history.add-prefix"));
+    let hint = format!("`etcdr snapshot get @r{} /shop/1`", last_put + 1);
+    backup.run(&["stream", "history", "/shop/1"]).ok().saying(&hint);
+
+    // An unknown cluster is an error, not a cluster without changes.
     for args in [&["stream", "status"][..], &["stream", "history", "/shop/1"]] {
-        place
+        backup
             .run(&[args, &["--cluster", "prod"]].concat())
             .ends_with(21)
             .saying(&wording_with("repository.unknown-cluster", &[&"prod"]));
     }
-    // Nothing is printed that a shell could take for a value.
-    for (from, key) in [("now", "/shop/1"), ("latest", "/shop")] {
-        let said = place
-            .run(&["snapshot", "get", from, key])
+
+    // For a missing key, stdout stays empty, so that a script cannot mistake it for a value.
+    for (source, key) in [("now", "/shop/1"), ("latest", "/shop")] {
+        let output = backup
+            .run(&["snapshot", "get", source, key])
             .ends_with(1)
             .saying(wording("get.key-not-found"));
-        assert_eq!(said.stdout, b"", "{from}");
+        assert_eq!(output.stdout, b"", "{source}");
     }
-    // Whoever takes the last snapshot by habit is told of what it has not.
-    let flags = ["--data-dir", &place.path("d"), "--name", "m0", "--dry-run", "-o", "json"];
-    place
+
+    // A restore of `latest` reports that the change archive has later changes.
+    let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--dry-run", "-o", "json"];
+    backup
         .run(&[&["restore", "latest"], &flags[..]].concat())
         .ok()
         .with_notice("restore.later_changes");
@@ -95,17 +104,18 @@ fn a_deleted_key_is_put_back_byte_by_byte() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn one_key_of_a_large_snapshot_is_found_by_its_index() {
+fn get_uses_index_to_read_one_key_of_large_snapshot() {
     let s3 = S3::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
-    let mut place = Backup::at(&s3.url(), &s3.env(&proxy.address));
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-    place.watch(&cluster);
+    let mut backup = Backup::at(&s3.url(), &s3.env(&proxy.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    backup.watch(&cluster);
     for (name, value) in [("db", "old"), ("compacted", "x"), ("deleted", "x")] {
         cluster.ctl(&["put", &format!("/registry/secrets/shop/{name}"), value]);
     }
-    // 1.28 MB of 16 different letters, which compress to half their size.
-    let noise = |seed: u64| {
+
+    // Generates 1.28 MB of 16 distinct characters, which compress to half their size.
+    let filler_value = |seed: u64| {
         let mut rng = Rng(seed << 32);
         let mut letters = Vec::with_capacity(1_280_000);
         while letters.len() < 1_280_000 {
@@ -114,37 +124,46 @@ fn one_key_of_a_large_snapshot_is_found_by_its_index() {
         }
         letters
     };
+
     for n in 0..80 {
-        cluster.ctl_with(&["put", &format!("/noise/{n}")], &noise(n));
+        cluster.ctl_with(&["put", &format!("/noise/{n}")], &filler_value(n));
     }
+
     cluster.ctl(&["del", "/registry/secrets/shop/compacted"]);
     cluster.ctl(&["put", "/registry/secrets/bank/db", "other"]);
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
     cluster.ctl(&["put", "/registry/secrets/shop/db", "new"]);
     cluster.ctl(&["del", "/registry/secrets/shop/deleted"]);
-    // Free pages still contain old records, which the index lists too.
-    let fragmented = place.save();
-    // Where etcd puts a page depends on the timing of its commits, and each scattered page costs a
-    // lookup another 4 MiB chunk. After a defragmentation the layout, and so the cost, is fixed.
-    cluster.ctl(&["--command-timeout=60s", "defrag"]);
-    let defragmented = place.save();
 
-    let get = |id: &str, words: &[&str]| {
-        let before = proxy.moved();
-        (place.run(&[&["snapshot", "get", id], words].concat()), proxy.moved() - before)
+    // Free pages still contain old records, which the index lists too.
+    let fragmented = backup.save();
+    // The position of a page depends on the timing of etcd's commits, and each scattered page makes
+    // a lookup read another 4 MiB chunk. Defragmenting fixes the layout, and therefore the cost.
+    cluster.ctl(&["--command-timeout=60s", "defrag"]);
+    let defragmented = backup.save();
+
+    // Returns the command's output and the number of bytes that it transferred.
+    let get = |id: &str, args: &[&str]| {
+        let bytes_before = proxy.moved();
+        (backup.run(&[&["snapshot", "get", id], args].concat()), proxy.moved() - bytes_before)
     };
+
     assert!(get(&defragmented, &["-n", "shop"]).1 > 48 << 20);
-    for (words, value) in [
+    for (args, value) in [
         (&["secret/db", "-n", "shop"][..], b"new".to_vec()),
-        (&["/noise/40"], noise(40)),
-        (&["/noise/79"], noise(79)),
+        (&["/noise/40"], filler_value(40)),
+        (&["/noise/79"], filler_value(79)),
     ] {
-        let (got, bytes) = get(&defragmented, words);
-        assert!(got.ok().stdout == value && bytes <= 32 << 20, "{words:?}: {bytes}");
-        assert!(get(&fragmented, words).0.ok().stdout == value, "{words:?}");
+        let (output, bytes) = get(&defragmented, args);
+        assert!(output.ok().stdout == value && bytes <= 32 << 20, "{args:?}: {bytes}");
+        assert!(get(&fragmented, args).0.ok().stdout == value, "{args:?}");
     }
-    for gone in ["secret/compacted", "secret/deleted"] {
-        get(&fragmented, &[gone, "-n", "shop"]).0.ends_with(1).saying(wording("get.nearest"));
+
+    for deleted_object in ["secret/compacted", "secret/deleted"] {
+        get(&fragmented, &[deleted_object, "-n", "shop"])
+            .0
+            .ends_with(1)
+            .saying(wording("get.nearest"));
     }
-    place.run(&["verify", &fragmented, "--level", "semantic"]).ok();
+    backup.run(&["verify", &fragmented, "--level", "semantic"]).ok();
 }

@@ -1,4 +1,4 @@
-//! `status` and the readiness probe name the command that repairs etcd, with or without an agent.
+//! `status` and the readiness probe suggest how to repair etcd, with or without an agent.
 
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
@@ -9,48 +9,52 @@ use etcdr_tests::wording::{wording, wording_with};
 
 use crate::reclaim::SmallCluster;
 
-const RECLAIM: &str = "etcdr recover --reclaim-space";
+const RECLAIM_COMMAND: &str = "etcdr recover --reclaim-space";
 
 fn suggests_recover(text: &str) -> bool {
     text.contains(&wording_with("status.run-recover", &[&"etcdr recover"]))
 }
 
-fn run(place: &Backup, agent: &Agent, args: &[&str]) -> Said {
-    place.run(&[args, &["--config", agent.file().to_str().unwrap()]].concat())
+/// Runs `etcdr` with the agent's configuration file.
+fn run_with_config(backup: &Backup, agent: &Agent, args: &[&str]) -> Said {
+    backup.run(&[args, &["--config", agent.file().to_str().unwrap()]].concat())
 }
 
-/// Joins wrapped lines.
-fn unwrapped(said: &Said) -> String {
-    let all = format!("{} {}", said.stdout_text(), said.stderr);
-    all.split_whitespace().collect::<Vec<_>>().join(" ")
+/// Returns stdout and stderr as a single line, so that line wrapping does not affect a search.
+fn flatten_output(output: &Said) -> String {
+    let text = format!("{} {}", output.stdout_text(), output.stderr);
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn a_full_etcd_points_to_reclaiming_space_and_a_dead_one_to_recover() {
-    let mut place = Backup::new();
+fn status_suggests_reclaim_when_etcd_is_full_and_recover_when_it_is_down() {
+    let mut backup = Backup::new();
     let mut small = SmallCluster::new(newest(), 1, &[]);
-    place.watch(&small.cluster);
-    let mut agent = Agent::new(&place, "one", small.cluster.endpoint(), "@yearly");
+    backup.watch(&small.cluster);
+    let mut agent = Agent::new(&backup, "one", small.cluster.endpoint(), "@yearly");
     agent.config["maintenance"]["every"] = "1s".into();
     agent.write();
-    let healthy = unwrapped(&run(&place, &agent, &["status"]));
+    let healthy = flatten_output(&run_with_config(&backup, &agent, &["status"]));
     assert!(!healthy.contains("etcdr recover"), "{healthy}");
 
     small.fill(|_| "/hot".to_owned());
     for command in [&["status"][..], &["snapshot", "save"]] {
-        let text = unwrapped(&run(&place, &agent, command));
-        assert!(text.contains(wording("etcd.writes-rejected")) && text.contains(RECLAIM), "{text}");
+        let text = flatten_output(&run_with_config(&backup, &agent, command));
+        assert!(
+            text.contains(wording("etcd.writes-rejected")) && text.contains(RECLAIM_COMMAND),
+            "{text}"
+        );
     }
 
-    agent.start(&place);
-    let status = || unwrapped(&run(&place, &agent, &["status"]));
+    agent.start(&backup);
+    let status = || flatten_output(&run_with_config(&backup, &agent, &["status"]));
     until(
         "the agent reports the alarm",
         || status().contains(wording("status.writes-rejected")),
         status,
     );
     assert!(
-        status().contains(RECLAIM) && !status().contains(wording("status.quota-left")),
+        status().contains(RECLAIM_COMMAND) && !status().contains(wording("status.quota-left")),
         "{}",
         status()
     );
@@ -62,11 +66,15 @@ fn a_full_etcd_points_to_reclaiming_space_and_a_dead_one_to_recover() {
         status,
     );
     until("the agent is not ready", || agent.get("/readyz").0 == 503, status);
-    let ready = unwrapped(&run(&place, &agent, &["agent", "ready", "--through", "kubectl exec"]));
+    let ready = flatten_output(&run_with_config(
+        &backup,
+        &agent,
+        &["agent", "ready", "--through", "kubectl exec"],
+    ));
     assert!(suggests_recover(&ready), "{ready}");
 
     agent.kill();
-    let text = unwrapped(&run(&place, &agent, &["status"]).ends_with(1));
+    let text = flatten_output(&run_with_config(&backup, &agent, &["status"]).ends_with(1));
     assert!(
         text.contains(wording("status.cannot-query-etcd")) && suggests_recover(&text),
         "{text}"
@@ -75,15 +83,15 @@ fn a_full_etcd_points_to_reclaiming_space_and_a_dead_one_to_recover() {
 
 #[test]
 #[ignore = "extended: three members"]
-fn without_an_agent_a_lost_quorum_points_to_recover() {
-    let place = Backup::new();
-    let mut cluster = Cluster::new(newest(), 3, &place.dir().join("live"));
-    let agent = Agent::new(&place, "absent", cluster.endpoint(), "@yearly");
+fn status_without_agent_suggests_recover_after_quorum_loss() {
+    let backup = Backup::new();
+    let mut cluster = Cluster::new(newest(), 3, &backup.dir().join("live"));
+    let agent = Agent::new(&backup, "absent", cluster.endpoint(), "@yearly");
     cluster.kill_member(1);
     cluster.kill_member(2);
 
-    // The survivor reports its leader until the election timeout has passed.
-    let status = || unwrapped(&run(&place, &agent, &["status"]).ends_with(1));
+    // The surviving member keeps reporting a leader until the election timeout has passed.
+    let status = || flatten_output(&run_with_config(&backup, &agent, &["status"]).ends_with(1));
     let points_to_recover =
         |text: String| text.contains(wording("status.no-quorum-title")) && suggests_recover(&text);
     until("the lost quorum is reported", || points_to_recover(status()), status);

@@ -1,4 +1,4 @@
-//! `snapshot get --decode`. `tests/kube/undelete-remote` passes its output to kubectl.
+//! `snapshot get --decode`. The `tests/kube/undelete-remote` test passes its output to kubectl.
 
 use etcdr_tests::backup::Backup;
 
@@ -6,8 +6,8 @@ use crate::one_member_cluster;
 
 #[test]
 fn decodable_objects_are_printed_as_yaml_and_others_point_to_open() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
     let values: [(&str, &[u8]); 3] = [
         (
             "configmaps",
@@ -19,9 +19,10 @@ fn decodable_objects_are_printed_as_yaml_and_others_point_to_open() {
     for (kind, value) in values {
         cluster.ctl_with(&["put", &format!("/registry/{kind}/shop/a")], value);
     }
-    place.save();
+    backup.save();
 
-    let decode = |what| place.run(&["snapshot", "get", "latest", what, "-n", "shop", "--decode"]);
+    let decode =
+        |object| backup.run(&["snapshot", "get", "latest", object, "-n", "shop", "--decode"]);
     let yaml = decode("cm/a").ok().stdout_text();
     let mut lines: Vec<_> = yaml.lines().collect();
     lines.sort_unstable();

@@ -1,4 +1,4 @@
-//! What changed at a time, and what a restore would change.
+//! The changes that `stream history` lists for a time range, and those that a restore would make.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 
 use super::{archived, archiving};
 
+/// Returns the current time, with a pause on each side to separate it from any change.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn between_changes() -> DateTime<Utc> {
+fn time_between_changes() -> DateTime<Utc> {
     sleep(Duration::from_millis(20));
     let now = Utc::now();
     sleep(Duration::from_millis(20));
@@ -19,62 +20,86 @@ fn between_changes() -> DateTime<Utc> {
 }
 
 #[test]
-fn one_command_says_what_changed_between_two_local_times_and_who_did_it() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
-    let write = |manager: &str, age| {
-        let time = between_changes() - TimeDelta::hours(age);
+fn history_lists_changes_and_field_managers_between_local_times() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+
+    // Writes the object as `manager`, and returns a time just after the write, in Tokyo time.
+    let write = |manager: &str, age_hours| {
+        let time = time_between_changes() - TimeDelta::hours(age_hours);
         let object = json!({"metadata": {"managedFields": [{"manager": manager, "time": time}]}});
         cluster.ctl(&["put", "/registry/configmaps/shop/prices", &object.to_string()]);
         archived(&cluster, &agents);
-        (between_changes() + TimeDelta::hours(9)).format("%H:%M:%S%.3f").to_string()
+        (time_between_changes() + TimeDelta::hours(9)).format("%H:%M:%S%.3f").to_string()
     };
     let [from, to, _] = [write("helm", 0), write("edit\x1b[2J", 0), write("long-ago", 1)];
     agents[0].kill();
+
     let managers = |report: Value| -> Value {
-        report["changes"].as_array().unwrap().iter().map(|one| one["manager"].clone()).collect()
+        report["changes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|change| change["manager"].clone())
+            .collect()
     };
-    let words = ["stream", "history", "/", "--from", &from, "--to", &to];
-    // A name of the database of zones, and a rule of POSIX.
+    let time_range_args = ["stream", "history", "/", "--from", &from, "--to", &to];
+    // The same time zone as a tz database name and as a POSIX rule.
     for zone in ["Asia/Tokyo", "JST-9"] {
-        place.set("TZ", zone);
-        assert_eq!(managers(place.json(&words)), json!(["edit\x1b[2J"]), "{zone}");
+        backup.set("TZ", zone);
+        assert_eq!(managers(backup.json(&time_range_args)), json!(["edit\x1b[2J"]), "{zone}");
     }
-    let said =
-        place.run(&words).ok().saying(&wording_with("time.resolved", &[&from])).saying("+09:00");
-    assert!(said.stdout_text().contains("edit\\u{1b}[2J"), "{said:?}");
+
+    let output = backup
+        .run(&time_range_args)
+        .ok()
+        .saying(&wording_with("time.resolved", &[&from]))
+        .saying("+09:00");
+    assert!(output.stdout_text().contains("edit\\u{1b}[2J"), "{output:?}");
+
     let by_name = ["stream", "history", "cm/prices", "-n", "shop", "--from", "1h"];
-    assert_eq!(managers(place.json(&by_name)), json!(["helm", "edit\x1b[2J", null]));
-    let moment = format!("@{from}");
-    let got = place.run(&["snapshot", "get", &moment, "cm/prices", "-n", "shop"]).ok();
-    assert!(got.stdout_text().contains("helm"), "{got:?}");
+    assert_eq!(managers(backup.json(&by_name)), json!(["helm", "edit\x1b[2J", null]));
+
+    let point_in_time = format!("@{from}");
+    let output = backup.run(&["snapshot", "get", &point_in_time, "cm/prices", "-n", "shop"]).ok();
+    assert!(output.stdout_text().contains("helm"), "{output:?}");
     for command in ["verify", "inspect"] {
-        place.run(&[command, &moment]).ok().saying(&wording_with("time.resolved", &[&from]));
-        place.run(&[command, "@5"]).ends_with(2).saying("5m");
+        backup
+            .run(&[command, &point_in_time])
+            .ok()
+            .saying(&wording_with("time.resolved", &[&from]));
+        backup.run(&[command, "@5"]).ends_with(2).saying("5m");
     }
-    place.run(&["stream", "history", "/", "--from", "1m", "--to", "2m"]).ends_with(2);
-    place.run(&["stream", "history", "/ab"]).ok().saying(&wording_with("get.nearest-is", &[&"/a"]));
-    let last = place.objects().into_iter().filter(|key| key.contains("/deltas/live/")).max();
-    let last = place.object(&last.unwrap());
-    let mut bytes = std::fs::read(&last).unwrap();
+
+    backup.run(&["stream", "history", "/", "--from", "1m", "--to", "2m"]).ends_with(2);
+    backup
+        .run(&["stream", "history", "/ab"])
+        .ok()
+        .saying(&wording_with("get.nearest-is", &[&"/a"]));
+
+    let last_key = backup.objects().into_iter().filter(|key| key.contains("/deltas/live/")).max();
+    let last_segment = backup.object(&last_key.unwrap());
+    let mut bytes = std::fs::read(&last_segment).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
-    std::fs::write(&last, bytes).unwrap();
-    let said = place.run(&by_name).ends_with(20).saying(wording("history.unreadable"));
-    assert!(said.stdout_text().contains("helm"), "{said:?}");
+    std::fs::write(&last_segment, bytes).unwrap();
+    let output = backup.run(&by_name).ends_with(20).saying(wording("history.unreadable"));
+    assert!(output.stdout_text().contains("helm"), "{output:?}");
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_dry_run_says_what_vanishes_and_what_comes_back() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = archiving(&mut backup, |_| ());
     let put = |key: &str, value| cluster.ctl(&["put", &format!("/registry/{key}"), value]);
     for key in ["secrets/shop/gone", "secrets/shop/same", "secrets/shop/other"] {
         put(key, "1");
     }
-    let (moment, file) = (format!("@r{}", cluster.revision()), place.path("plain.db"));
-    place.save();
-    place.run(&["snapshot", "save", &file]).ok();
+    let point_in_time = format!("@r{}", cluster.revision());
+    let file = backup.path("plain.db");
+    backup.save();
+    backup.run(&["snapshot", "save", &file]).ok();
+
     put("secrets/shop/same", "1");
     put("secrets/shop/other", "2");
     put("secrets/shop/gone-again", "1");
@@ -82,24 +107,30 @@ fn a_dry_run_says_what_vanishes_and_what_comes_back() {
     cluster.ctl(&["del", "/registry/secrets/shop/gone", "--prefix"]);
     archived(&cluster, &agents);
     agents[0].kill();
-    let dry_run = ["restore", "--data-dir", &place.path("d"), "--name", "m0", "--dry-run"];
-    let kinds =
-        |from: &[&str]| place.json(&[&dry_run, from].concat())["comparison"]["kinds"].take();
+
+    let dry_run = ["restore", "--data-dir", &backup.path("d"), "--name", "m0", "--dry-run"];
+    let changes_by_kind =
+        |source: &[&str]| backup.json(&[&dry_run, source].concat())["comparison"]["kinds"].take();
     let expected = json!([
         {"kind": "nodes", "vanish": 1, "come_back": 0, "change": 0},
         {"kind": "secrets", "namespace": "shop", "vanish": 0, "come_back": 1, "change": 1},
     ]);
-    for from in [&["latest"][..], &[&moment], &["--file", &file]] {
-        assert_eq!(kinds(from), expected, "{from:?}");
+    for source in [&["latest"][..], &[&point_in_time], &["--file", &file]] {
+        assert_eq!(changes_by_kind(source), expected, "{source:?}");
     }
-    assert_eq!(kinds(&["now"]), json!([]));
-    assert_eq!(kinds(&["now", "--exclude-prefix", "/registry/minions/"]), json!([expected[0]]));
-    let said = place.run(&[&dry_run[..], &["latest"]].concat()).ok();
-    assert!(
-        said.stdout_text().contains(&wording_with("restore.comparison", &[&1, &1, &1])),
-        "{said:?}"
+    assert_eq!(changes_by_kind(&["now"]), json!([]));
+    assert_eq!(
+        changes_by_kind(&["now", "--exclude-prefix", "/registry/minions/"]),
+        json!([expected[0]])
     );
-    std::fs::remove_dir_all(place.path("repository")).unwrap();
-    let said = place.run(&[&dry_run[..], &["--file", &file]].concat());
-    said.ok().saying(wording("restore.not-compared"));
+
+    let output = backup.run(&[&dry_run[..], &["latest"]].concat()).ok();
+    assert!(
+        output.stdout_text().contains(&wording_with("restore.comparison", &[&1, &1, &1])),
+        "{output:?}"
+    );
+
+    std::fs::remove_dir_all(backup.path("repository")).unwrap();
+    let output = backup.run(&[&dry_run[..], &["--file", &file]].concat());
+    output.ok().saying(wording("restore.not-compared"));
 }

@@ -1,4 +1,4 @@
-//! Objects by kubectl's names, the nearest ones, completion, and what is left of a damaged image.
+//! kubectl-style object names, suggestions for typos, completion, and reads from corrupt snapshots.
 
 use etcdr_tests::backup::{Backup, etcdr};
 use etcdr_tests::process::{command, finish};
@@ -8,51 +8,58 @@ use serde_json::json;
 use crate::one_member_cluster;
 
 #[test]
-fn objects_are_named_as_for_kubectl_and_these_names_are_completed() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
+fn kubectl_style_names_are_resolved_and_completed() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
     let definition = "/registry/apiextensions.k8s.io/customresourcedefinitions/mice.example.com";
     let names = json!({"plural": "mice", "kind": "Mouse", "shortNames": ["ms"]});
     let spec = json!({"spec": {"group": "example.com", "names": names}}).to_string();
     cluster.ctl(&["put", definition, &spec]);
     cluster.ctl(&["put", &format!("{definition}$(id)"), "{}"]);
+
     let cases = [
         ("/registry/services/specs/shop/web", "svc/web -n shop"),
         ("/registry/ingress/default/web", "ingresses.networking.k8s.io/web"),
         ("/registry/example.com/mice/shop/a", "mouse/a -n shop"),
         ("/registry/example.com/mice/blog/b", "ms/b -n blog"),
         ("/registry/secrets/default/db", "secret/db -n default"),
-        // Keys of other programs need no slash, and win over an object.
+        // Other programs' keys need no leading slash, and take precedence over an object name.
         ("secret/db", "secret/db"),
         ("plain", "plain"),
     ];
     cases.iter().for_each(|(key, _)| drop(cluster.ctl(&["put", key, key])));
-    let id = place.save();
-    let run = |line: &str| place.run(&line.split(' ').collect::<Vec<_>>());
-    let get = |words: &str| run(&format!("snapshot get latest {words}"));
-    for (key, words) in cases {
-        assert_eq!(get(words).ok().stdout_text(), key, "{words}");
+    let id = backup.save();
+
+    let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
+    let get = |args: &str| run(&format!("snapshot get latest {args}"));
+    for (key, args) in cases {
+        assert_eq!(get(args).ok().stdout_text(), key, "{args}");
     }
-    for (words, count) in [("-n shop", 2), ("mice.example.com -A", 2), ("ms,svc -n blog", 1)] {
-        assert_eq!(get(words).ok().stdout_text().matches("/registry/").count(), count, "{words}");
+    for (args, count) in [("-n shop", 2), ("mice.example.com -A", 2), ("ms,svc -n blog", 1)] {
+        assert_eq!(get(args).ok().stdout_text().matches("/registry/").count(), count, "{args}");
     }
+
     get("svc/wbe -n shop")
         .ends_with(1)
         .saying(&wording_with("get.nearest-is", &[&"services/web -n shop"]));
     get("/registry/services/shop/web")
         .ends_with(1)
         .saying(&wording_with("get.nearest-is", &[&"/registry/services/specs/"]));
-    // A custom object brings its definition.
+
+    // Undeleting a custom resource also restores its CustomResourceDefinition.
     cluster.ctl(&["del", "/registry/", "--prefix"]);
     assert_eq!(run("undelete latest ms -A --yes --watch=0s -o json").ok().json()["back"], 3);
     assert_eq!(cluster.ctl(&["get", definition, "--print-value-only"]).trim(), spec);
-    completes(&place, &id);
+    assert_bash_completions(&backup, &id);
 }
 
-fn completes(place: &Backup, id: &str) {
-    std::fs::write(place.path("script"), place.run(&["completions", "bash"]).ok().stdout).unwrap();
-    // Only the cache is read.
-    std::fs::remove_dir_all(place.path("repository")).unwrap();
+/// Checks the bash completions for a repository that contains the snapshot `id`.
+fn assert_bash_completions(backup: &Backup, id: &str) {
+    std::fs::write(backup.path("script"), backup.run(&["completions", "bash"]).ok().stdout)
+        .unwrap();
+    // Completion reads only the cache, so it works without the repository.
+    std::fs::remove_dir_all(backup.path("repository")).unwrap();
+
     let cases = [
         ("restore ", format!("{id} latest now")),
         ("--cluster other open ", "latest now".to_owned()),
@@ -60,50 +67,55 @@ fn completes(place: &Backup, id: &str) {
         ("undelete now -n shop cm mi", "mice.example.com".to_owned()),
         ("stream history depl", "deployments".to_owned()),
         ("snapshot list --cluster d", "default".to_owned()),
-        ("snapshot list --repository=file:/", place.repository.replace("file:", "")),
+        ("snapshot list --repository=file:/", backup.repository.replace("file:", "")),
         ("undel", "undelete".to_owned()),
         ("restore zz", String::new()),
     ];
-    // As bash calls it: the word under the cursor begins behind a colon.
+
+    // Calls the completion function as bash does: a colon also starts a new word.
     let script = r#". ./script; COMP_LINE="etcdr $1"; COMP_POINT=${#COMP_LINE}; word=${1##*[ :]}
         COMP_WORDS=(${COMP_LINE% *} "$word"); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
         COMP_WORDS[0]=$0; [[ $(complete -p etcdr) =~ -F\ ([a-z_]*) ]]
         ${BASH_REMATCH[1]} "$0" "$word" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
     for (line, expected) in cases {
         let mut bash = command("bash");
-        bash.args(["-c", script]).arg(etcdr()).arg(line).current_dir(place.dir());
-        bash.env("HOME", place.dir()).env("ETCDR_REPOSITORY", &place.repository);
-        let said = finish(&mut bash, &[]).ok();
-        assert_eq!((said.stdout_text().trim(), &*said.stderr), (&*expected, ""), "{line}");
+        bash.args(["-c", script]).arg(etcdr()).arg(line).current_dir(backup.dir());
+        bash.env("HOME", backup.dir()).env("ETCDR_REPOSITORY", &backup.repository);
+        let output = finish(&mut bash, &[]).ok();
+        assert_eq!((output.stdout_text().trim(), &*output.stderr), (&*expected, ""), "{line}");
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn damage_is_named_and_the_other_keys_are_given() {
-    let mut place = Backup::new();
-    let (cluster, mut agents) = super::archiving(&mut place, |_| ());
-    // Seven frames that do not shrink.
+fn corrupt_snapshot_is_reported_and_readable_keys_are_returned() {
+    let mut backup = Backup::new();
+    let (cluster, mut agents) = super::archiving(&mut backup, |_| ());
+    // Incompressible data that fills seven zstd frames.
     etcdr_tests::workload::write_bulk(&cluster, 1, 28);
     cluster.ctl(&["put", "/z", "last"]);
-    // The leaves in order, and the roots of the trees behind them.
+    // Defragmenting puts the leaf pages in order, followed by the root pages.
     cluster.ctl(&["defrag", "--command-timeout=2m"]);
-    let id = place.save();
+    let id = backup.save();
     cluster.ctl(&["put", "/later", "archived"]);
     super::archived(&cluster, &agents);
     agents[0].kill();
-    let list = || place.run(&["snapshot", "get", "latest", "/", "--prefix"]);
-    let all = list().ok().stdout_text().lines().count();
-    let images = place.objects().into_iter().filter(|key| key.contains("/images/"));
-    let (own, others): (Vec<_>, Vec<_>) = images.partition(|key| key.contains(&id));
-    others.iter().for_each(|key| std::fs::write(place.object(key), "gone").unwrap());
-    let mut bytes = std::fs::read(place.object(&own[0])).unwrap();
+
+    let list = || backup.run(&["snapshot", "get", "latest", "/", "--prefix"]);
+    let total_lines = list().ok().stdout_text().lines().count();
+
+    let images = backup.objects().into_iter().filter(|key| key.contains("/images/"));
+    let (own_images, other_images): (Vec<_>, Vec<_>) = images.partition(|key| key.contains(&id));
+    other_images.iter().for_each(|key| std::fs::write(backup.object(key), "gone").unwrap());
+    let mut bytes = std::fs::read(backup.object(&own_images[0])).unwrap();
     bytes[14 << 20] ^= 1;
-    std::fs::write(place.object(&own[0]), bytes).unwrap();
-    let said = list().ends_with(20).saying(wording("get.unreadable-revisions"));
-    assert!((5..all).contains(&said.stdout_text().lines().count()), "{said:?}");
+    std::fs::write(backup.object(&own_images[0]), bytes).unwrap();
+
+    let output = list().ends_with(20).saying(wording("get.unreadable-revisions"));
+    assert!((5..total_lines).contains(&output.stdout_text().lines().count()), "{output:?}");
+
     cluster.ctl(&["del", "/later", "/zz"]);
-    place
+    backup
         .run(&["undelete", "now", "/z", "/later", "--yes"])
         .ends_with(20)
         .saying(wording("get.unreadable-revisions"));

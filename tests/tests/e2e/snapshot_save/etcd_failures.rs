@@ -1,5 +1,5 @@
-//! etcd is down, wrong, closed to us, cut off or silent: a save fails with a clear sentence
-//! and leaves nothing.
+//! A save fails with a clear error and stores nothing if etcd is down, rejects the client, drops
+//! the connection or stalls, or if the endpoint is not etcd.
 
 use std::path::PathBuf;
 
@@ -12,139 +12,156 @@ use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::wording;
 use etcdr_tests::{rounds, versions, workload};
 
-/// Fails unless the repository is as `init` left it.
+/// Asserts that the repository contains only what `init` wrote.
 #[track_caller]
-fn assert_clean(place: &Backup) {
-    assert_eq!(place.objects(), ["etcdr.json"]);
-    assert_eq!(place.ids(), Vec::<String>::new());
+fn assert_repository_empty(backup: &Backup) {
+    assert_eq!(backup.objects(), ["etcdr.json"]);
+    assert_eq!(backup.ids(), Vec::<String>::new());
 }
 
-fn live(place: &mut Backup, transactions: usize) -> Cluster {
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn start_populated_member(backup: &mut Backup, transactions: usize) -> Cluster {
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     workload::write(&cluster, 6, transactions);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     cluster
 }
 
-fn host(cluster: &Cluster) -> &str {
+fn host_and_port(cluster: &Cluster) -> &str {
     cluster.endpoint().trim_start_matches("http://").trim_start_matches("https://")
 }
 
 #[test]
-fn etcd_is_down_or_something_else_listens() {
-    let mut place = Backup::new();
-    place.set("ETCDCTL_ENDPOINTS", &format!("http://127.0.0.1:{}", free_port()));
-    place.run(&["snapshot", "save"]).ends_with(1).saying(wording("etcd.cannot-connect"));
-    assert_clean(&place);
+fn save_fails_if_endpoint_is_down_or_not_etcd() {
+    let mut backup = Backup::new();
+    backup.set("ETCDCTL_ENDPOINTS", &format!("http://127.0.0.1:{}", free_port()));
+    backup.run(&["snapshot", "save"]).ends_with(1).saying(wording("etcd.cannot-connect"));
+    assert_repository_empty(&backup);
 
-    // A server that speaks, but not etcd's language.
-    let stranger = etcdr_tests::s3::S3::start();
-    place.set("ETCDCTL_ENDPOINTS", &stranger.address);
-    place
+    // A server that responds, but does not implement etcd's API.
+    let s3_server = etcdr_tests::s3::S3::start();
+    backup.set("ETCDCTL_ENDPOINTS", &s3_server.address);
+    backup
         .run(&["snapshot", "save", "--command-timeout", "2s"])
         .ends_with(1)
-        .saying(&stranger.address);
-    // One that says nothing at all.
+        .saying(&s3_server.address);
+
+    // A server that accepts connections and never responds.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = listener.local_addr().unwrap().to_string();
-    place.set("ETCDCTL_ENDPOINTS", &silent);
+    backup.set("ETCDCTL_ENDPOINTS", &silent);
     let flags = ["snapshot", "save", "--dial-timeout", "1s", "--command-timeout", "1s"];
-    place.run(&flags).ends_with(1).saying(&silent);
-    assert_clean(&place);
-    place.run(&["snapshot", "save", "--endpoints", "ftp://x"]).ends_with(2);
-    assert_clean(&place);
+    backup.run(&flags).ends_with(1).saying(&silent);
+    assert_repository_empty(&backup);
+
+    backup.run(&["snapshot", "save", "--endpoints", "ftp://x"]).ends_with(2);
+    assert_repository_empty(&backup);
 }
 
 #[test]
-fn certificates_that_do_not_fit_are_named() {
+fn certificate_errors_name_the_cause() {
     let certs = Certs::new();
-    let mut place = Backup::new();
-    let dir = PathBuf::from(place.path("live"));
+    let mut backup = Backup::new();
+    let dir = PathBuf::from(backup.path("live"));
     let cluster = Cluster::new_with(versions::newest(), 1, &dir, Extra::mutual_tls(&certs));
-    place.watch(&cluster);
+    backup.watch(&cluster);
+
     let path = |path: &PathBuf| path.display().to_string();
-    let (ca, wrong_ca) = (path(&certs.ca), path(&certs.wrong_ca));
+    let ca = path(&certs.ca);
+    let wrong_ca = path(&certs.wrong_ca);
     let (cert, key) = (path(&certs.client.cert), path(&certs.client.key));
-    let (old_cert, old_key) = (path(&certs.expired.cert), path(&certs.expired.key));
+    let (expired_cert, expired_key) = (path(&certs.expired.cert), path(&certs.expired.key));
     let cases: [(&str, Vec<&str>); 5] = [
         ("wrong CA", vec!["--cacert", &wrong_ca, "--cert", &cert, "--key", &key]),
         ("missing client certificate", vec!["--cacert", &ca]),
         (
             "expired client certificate",
-            vec!["--cacert", &ca, "--cert", &old_cert, "--key", &old_key],
+            vec!["--cacert", &ca, "--cert", &expired_cert, "--key", &expired_key],
         ),
         ("certificate without its key", vec!["--cacert", &ca, "--cert", &cert]),
         ("no such CA file", vec!["--cacert", "/no/such/ca.pem", "--cert", &cert, "--key", &key]),
     ];
-    for (what, flags) in cases {
-        let said = place.run(&[&["snapshot", "save"][..], &flags].concat());
-        assert!(matches!(said.code, 1 | 2), "{what}: {said:?}");
-        let named = ["cert", "CA ", "ca.pem"].iter().any(|part| said.stderr.contains(part));
-        assert!(named, "{what}: {said:?}");
-        assert_clean(&place);
+
+    for (case, flags) in cases {
+        let output = backup.run(&[&["snapshot", "save"][..], &flags].concat());
+        assert!(matches!(output.code, 1 | 2), "{case}: {output:?}");
+        let mentions_certificate =
+            ["cert", "CA ", "ca.pem"].iter().any(|part| output.stderr.contains(part));
+        assert!(mentions_certificate, "{case}: {output:?}");
+        assert_repository_empty(&backup);
     }
-    let good = ["snapshot", "save", "--cacert", &ca, "--cert", &cert, "--key", &key];
-    place.run(&good).ok();
-    // Plain text to a TLS port.
-    let plain = format!("http://{}", host(&cluster));
-    place.run(&["snapshot", "save", "--endpoints", &plain, "--command-timeout", "3s"]).ends_with(1);
-    assert_eq!(place.ids().len(), 1);
+
+    let valid_args = ["snapshot", "save", "--cacert", &ca, "--cert", &cert, "--key", &key];
+    backup.run(&valid_args).ok();
+
+    // Plain HTTP to a TLS port fails too.
+    let plain = format!("http://{}", host_and_port(&cluster));
+    backup
+        .run(&["snapshot", "save", "--endpoints", &plain, "--command-timeout", "3s"])
+        .ends_with(1);
+    assert_eq!(backup.ids().len(), 1);
 }
 
-fn users_without_the_right_are_told_which_right(version: &EtcdVersion) {
-    let mut place = Backup::new();
-    let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+fn auth_errors_name_the_required_role(version: &EtcdVersion) {
+    let mut backup = Backup::new();
+    let mut cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     workload::enable_auth(&mut cluster);
-    place.watch(&cluster);
-    place.unset("ETCDCTL_USER");
+    backup.watch(&cluster);
+    backup.unset("ETCDCTL_USER");
+
     for flags in [&[][..], &["--user", "anna:anna-password"], &["--user", "root:wrong"]] {
-        let said = place.run(&[&["snapshot", "save"], flags].concat()).ends_with(1);
-        assert!(!said.stderr.contains("anna-password"), "a password was printed: {}", said.stderr);
-        assert!(said.stderr.to_lowercase().contains("user"), "{}", said.stderr);
-        assert_clean(&place);
+        let output = backup.run(&[&["snapshot", "save"], flags].concat()).ends_with(1);
+        assert!(
+            !output.stderr.contains("anna-password"),
+            "a password was printed: {}",
+            output.stderr
+        );
+        assert!(output.stderr.to_lowercase().contains("user"), "{}", output.stderr);
+        assert_repository_empty(&backup);
     }
-    place.run(&["snapshot", "save", "--user", "anna:anna-password"]).ends_with(1).saying("root");
-    let password = place.path("password");
+    backup.run(&["snapshot", "save", "--user", "anna:anna-password"]).ends_with(1).saying("root");
+
+    let password = backup.path("password");
     std::fs::write(&password, "root-password\n").unwrap();
-    place.run(&["snapshot", "save", "--user", "root", "--password-file", &password]).ok();
+    backup.run(&["snapshot", "save", "--user", "root", "--password-file", &password]).ok();
 }
-test_each_version!(users_without_the_right_are_told_which_right);
+test_each_version!(auth_errors_name_the_required_role);
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn a_stream_cut_at_any_byte_never_becomes_a_snapshot() {
-    let mut place = Backup::new();
-    let cluster = live(&mut place, 10);
-    let whole = Proxy::start(host(&cluster), Fault::None);
-    place.set("ETCDCTL_ENDPOINTS", &format!("http://{}", whole.address));
-    place.save();
-    let total = whole.moved();
-    let before = place.objects();
+fn truncated_snapshot_stream_is_never_committed() {
+    let mut backup = Backup::new();
+    let cluster = start_populated_member(&mut backup, 10);
+    let counting_proxy = Proxy::start(host_and_port(&cluster), Fault::None);
+    backup.set("ETCDCTL_ENDPOINTS", &format!("http://{}", counting_proxy.address));
+    backup.save();
+    let total_bytes = counting_proxy.moved();
+    let before = backup.objects();
+
     let mut rng = workload::Rng(11);
     let count = rounds(40);
     for round in 0..count {
-        // Everywhere, and the very end with its digest most of all.
+        // Cut anywhere, but in every third round near the end, where the stream has its checksum.
         let limit = match round % 3 {
-            0 => total - 1 - rng.next_u64() % 200,
-            _ => rng.next_u64() % total,
+            0 => total_bytes - 1 - rng.next_u64() % 200,
+            _ => rng.next_u64() % total_bytes,
         };
-        let proxy = Proxy::start(host(&cluster), Fault::CutAfter(limit));
-        place.set("ETCDCTL_ENDPOINTS", &format!("http://{}", proxy.address));
-        let said =
-            place.run(&["snapshot", "save", "--dial-timeout", "1s", "--command-timeout", "2s"]);
-        if said.code == 0 || said.code == 3 {
-            // The cut came after the last byte that mattered: then the snapshot is whole.
-            let id = said.stdout_text();
-            place.run(&["verify", id.trim(), "--level", "structure"]).ok();
-            assert!(total - limit < 2000, "cut {} bytes before the end", total - limit);
+        let proxy = Proxy::start(host_and_port(&cluster), Fault::CutAfter(limit));
+        backup.set("ETCDCTL_ENDPOINTS", &format!("http://{}", proxy.address));
+        let output =
+            backup.run(&["snapshot", "save", "--dial-timeout", "1s", "--command-timeout", "2s"]);
+        if output.code == 0 || output.code == 3 {
+            // The cut came after the last byte of the snapshot, so the snapshot must be intact.
+            let id = output.stdout_text();
+            backup.run(&["verify", id.trim(), "--level", "structure"]).ok();
+            assert!(total_bytes - limit < 2000, "cut {} bytes before the end", total_bytes - limit);
         } else {
-            said.ends_with(1);
-            let left: Vec<_> =
-                place.objects().into_iter().filter(|key| !before.contains(key)).collect();
-            let listed = place.ids();
+            output.ends_with(1);
+            let new_objects: Vec<_> =
+                backup.objects().into_iter().filter(|key| !before.contains(key)).collect();
+            let snapshot_ids = backup.ids();
             assert!(
-                left.iter().all(|key| listed.iter().any(|id| key.contains(id))),
-                "left: {left:?}"
+                new_objects.iter().all(|key| snapshot_ids.iter().any(|id| key.contains(id))),
+                "left: {new_objects:?}"
             );
         }
     }
@@ -152,27 +169,31 @@ fn a_stream_cut_at_any_byte_never_becomes_a_snapshot() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_stream_that_falls_silent_is_given_up() {
-    let mut place = Backup::new();
-    let cluster = live(&mut place, 10);
+fn stalled_snapshot_stream_times_out() {
+    let mut backup = Backup::new();
+    let cluster = start_populated_member(&mut backup, 10);
     workload::write_bulk(&cluster, 8, 4);
     for limit in [200_000, 2_000_000] {
-        let proxy = Proxy::start(host(&cluster), Fault::StallAfter(limit));
-        place.set("ETCDCTL_ENDPOINTS", &format!("http://{}", proxy.address));
+        let proxy = Proxy::start(host_and_port(&cluster), Fault::StallAfter(limit));
+        backup.set("ETCDCTL_ENDPOINTS", &format!("http://{}", proxy.address));
         let flags = ["snapshot", "save", "--stall-timeout", "2s", "--command-timeout", "2s"];
-        let said = place.run(&flags).ends_with(1);
-        assert!(said.stderr.contains("2 s") || said.stderr.contains("stall"), "{}", said.stderr);
-        assert_clean(&place);
+        let output = backup.run(&flags).ends_with(1);
+        assert!(
+            output.stderr.contains("2 s") || output.stderr.contains("stall"),
+            "{}",
+            output.stderr
+        );
+        assert_repository_empty(&backup);
     }
 }
 
 #[test]
 fn one_dead_endpoint_of_several_does_not_stop_a_save() {
-    let mut place = Backup::new();
-    let cluster = live(&mut place, 2);
+    let mut backup = Backup::new();
+    let cluster = start_populated_member(&mut backup, 2);
     let dead = format!("http://127.0.0.1:{}", free_port());
-    place.set("ETCDCTL_ENDPOINTS", &format!("{dead},{}", cluster.endpoint()));
-    let said = place.run(&["snapshot", "save"]);
-    assert!(matches!(said.code, 0 | 3), "{said:?}");
-    assert_eq!(place.ids().len(), 1);
+    backup.set("ETCDCTL_ENDPOINTS", &format!("{dead},{}", cluster.endpoint()));
+    let output = backup.run(&["snapshot", "save"]);
+    assert!(matches!(output.code, 0 | 3), "{output:?}");
+    assert_eq!(backup.ids().len(), 1);
 }

@@ -1,6 +1,8 @@
-//! What a capture may not do to etcd: take more than it may, hold its read transaction for
-//! longer than it may, or wait for a slow store with it open. And what may happen meanwhile without
-//! harm to the snapshot.
+//! The load that a save puts on etcd.
+//!
+//! A save must respect its rate limit and its limit on the duration of the read transaction, and
+//! must not keep that transaction open while it waits for slow storage. Compaction and
+//! defragmentation during a save must not corrupt the snapshot.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,26 +27,28 @@ use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
 use tokio::runtime::Runtime;
 
-/// A member with so many mebibytes that do not compress.
-fn bulky(place: &mut Backup, mebibytes: usize) -> Cluster {
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+/// Starts a member that stores `mebibytes` MiB of incompressible data.
+fn start_member_with_bulk_data(backup: &mut Backup, mebibytes: usize) -> Cluster {
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 77, mebibytes);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     cluster
 }
 
+/// Takes a snapshot in this process, so that the test can set the pace and the spool.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 async fn save(
-    place: &Backup,
-    store: StoreOptions,
+    backup: &Backup,
+    store_options: StoreOptions,
     cluster: &Cluster,
     pace: &Arc<Pace>,
     spool: Option<Spool>,
 ) -> Result<Saved, etcdr_operations::Error> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let location = place.repository.parse().unwrap();
-    let repository = Repository::open(&location, &store).await.unwrap();
+    static NEXT_NONCE: AtomicU32 = AtomicU32::new(0);
+    let location = backup.repository.parse().unwrap();
+    let repository = Repository::open(&location, &store_options).await.unwrap();
     let recipients = repository.default_recipients().unwrap();
+
     let request = SaveRequest {
         cluster: ClusterName::default(),
         endpoints: vec![ConnectOptions::new(cluster.endpoint())],
@@ -52,55 +56,57 @@ async fn save(
         stall_timeout: Duration::from_secs(30),
         seal: SealOptions { workers: 1, spool, ..SealOptions::new(recipients) },
         signing_key: None,
-        nonce: NEXT.fetch_add(1, Ordering::Relaxed),
+        nonce: NEXT_NONCE.fetch_add(1, Ordering::Relaxed),
         tool_version: "test".to_owned(),
         files: Vec::new(),
         trigger: None,
         pace: Some(Arc::clone(pace)),
         agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
     };
+
     let progress: Arc<dyn Progress> = Arc::new(Hidden);
     let saved = capture::save(&repository, request, &Utc::now, &progress, &Always).await?;
     Ok(saved.into_iter().next().unwrap())
 }
 
-fn config() -> CaptureConfig {
+/// Returns the default capture settings with back-off disabled.
+fn capture_config() -> CaptureConfig {
     let back_off = BackOff { enabled: false, ..BackOff::default() };
     CaptureConfig { back_off, ..CaptureConfig::default() }
 }
 
-/// The bucket accepts no data until the test lets it, so the outcome does not depend on how fast
-/// the host is.
+/// The bucket accepts no data until the test unblocks it, so the outcome does not depend on the
+/// speed of the host.
 #[test]
 #[ignore = "extended: slow"]
-fn a_spool_ends_etcds_read_transaction_before_a_slow_store_is_done() {
+fn spool_ends_read_transaction_before_slow_upload_finishes() {
     let s3 = S3::start();
     let env = s3.env(&s3.address);
-    let mut place = Backup::at(&s3.url(), &env);
-    let cluster = bulky(&mut place, 56);
-    let store = || {
+    let mut backup = Backup::at(&s3.url(), &env);
+    let cluster = start_member_with_bulk_data(&mut backup, 56);
+    let store_options = || {
         let pairs = env.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
         StoreOptions::from_variables(pairs)
     };
     let runtime = Runtime::new().unwrap();
-    let directory = PathBuf::from(place.path("spool"));
+    let directory = PathBuf::from(backup.path("spool"));
     std::fs::create_dir(&directory).unwrap();
 
-    // The size of the spool, and whether the snapshot fits into it.
+    // The maximum size of the spool, if there is one, and whether the snapshot fits in it.
     for (max_size, fits) in [(None, false), (Some(256 << 20), true), (Some(1 << 20), false)] {
         let spool = max_size.map(|max_size| Spool { directory: directory.clone(), max_size });
-        let pace = Pace::new(&config(), None);
+        let pace = Pace::new(&capture_config(), None);
         let sent_before = cluster.snapshots_sent();
         let etcd_is_done = || cluster.snapshots_sent() > sent_before;
         s3.quirks.blocked_images.store(0, Ordering::Relaxed);
         s3.quirks.blocks_images.store(true, Ordering::Relaxed);
 
         std::thread::scope(|scope| {
-            let saving =
-                scope.spawn(|| runtime.block_on(save(&place, store(), &cluster, &pace, spool)));
+            let save_thread = scope
+                .spawn(|| runtime.block_on(save(&backup, store_options(), &cluster, &pace, spool)));
             let is_blocked = || s3.quirks.blocked_images.load(Ordering::Relaxed) > 0;
             until("the upload is blocked", is_blocked, String::new);
-            // The hold time stops growing when the last byte has arrived from etcd.
+            // The transaction time stops growing when the last byte has arrived from etcd.
             let hold_has_ended = || {
                 let before = pace.held();
                 std::thread::sleep(Duration::from_millis(1));
@@ -110,42 +116,46 @@ fn a_spool_ends_etcds_read_transaction_before_a_slow_store_is_done() {
             if fits {
                 until("the transaction ends", || etcd_is_done() && hold_has_ended(), String::new);
             } else {
-                // Ample time to send the rest, if anything were reading it.
+                // Long enough for etcd to send the remaining data, if the save were reading it.
                 std::thread::sleep(Duration::from_secs(2));
             }
+
             let ended = (etcd_is_done(), hold_has_ended());
             s3.quirks.blocks_images.store(false, Ordering::Relaxed);
-            saving.join().unwrap().unwrap();
+            save_thread.join().unwrap().unwrap();
             assert_eq!(ended, (fits, fits), "with a spool of {max_size:?} bytes");
         });
     }
 
-    let ids = place.ids();
+    let ids = backup.ids();
     assert_eq!(ids.len(), 3);
     for id in ids {
-        place.run(&["verify", &id, "--level", "content"]).ok();
+        backup.run(&["verify", &id, "--level", "content"]).ok();
     }
     assert_eq!(directory.read_dir().unwrap().count(), 0);
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn compaction_and_defragmentation_during_the_stream_leave_a_sound_snapshot() {
-    let mut place = Backup::new();
-    let cluster = bulky(&mut place, 12);
-    let mut saving = place.spawn(&["snapshot", "save", "--rate-limit", "4MiB"]);
+fn snapshot_is_intact_after_concurrent_compaction_and_defragmentation() {
+    let mut backup = Backup::new();
+    let cluster = start_member_with_bulk_data(&mut backup, 12);
+    let mut save_process = backup.spawn(&["snapshot", "save", "--rate-limit", "4MiB"]);
     let has_started = || cluster.metric(0, "grpc_server_started_total", &["\"Snapshot\""]) > 0.0;
-    until("the snapshot starts", has_started, || saving.log());
+    until("the snapshot starts", has_started, || save_process.log());
+
     let revision = cluster.revision().to_string();
-    assert!(saving.alive(), "{}", saving.log());
+    assert!(save_process.alive(), "{}", save_process.log());
     cluster.ctl(&["compact", &revision]);
-    assert!(saving.alive(), "{}", saving.log());
+    assert!(save_process.alive(), "{}", save_process.log());
     cluster.ctl(&["--command-timeout", "60s", "defrag"]);
-    let code = saving.wait();
-    assert!(matches!(code, 0 | 3), "{}", saving.log());
-    place.run(&["verify", "latest", "--level", "structure"]).ok();
+
+    let code = save_process.wait();
+    assert!(matches!(code, 0 | 3), "{}", save_process.log());
+    backup.run(&["verify", "latest", "--level", "structure"]).ok();
 }
 
+/// Runs one round of defragmentation, and returns its messages and events.
 fn defragment(members: &Members, situation: Situation) -> (Vec<String>, Vec<Event>) {
     let config = DefragmentConfig { pause: Span::seconds(0), ..DefragmentConfig::default() };
     let mut events = Vec::new();
@@ -165,92 +175,100 @@ fn members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down(
     write_bulk(&cluster, 5, 12);
     cluster.ctl(&["del", "--prefix", "/registry/bulk/"]);
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
+
     let members = Members::through(ConnectOptions::new(cluster.endpoint()));
     let forced = Situation { is_mine: true, capturing: false, force: true };
-    let (steps, events) = defragment(&members, Situation { force: false, ..forced });
+    let (messages, events) = defragment(&members, Situation { force: false, ..forced });
     assert!(
-        events.is_empty() && steps == [wording("defragment.not-needed")],
-        "{steps:?} {events:?}"
+        events.is_empty() && messages == [wording("defragment.not-needed")],
+        "{messages:?} {events:?}"
     );
-    let (steps, events) = defragment(&members, forced);
-    let seen = Runtime::new().unwrap().block_on(members.probe(&[])).unwrap().members;
-    let leader = seen.iter().find(|one| one.state.as_ref().is_ok_and(|state| state.leader));
+
+    let (messages, events) = defragment(&members, forced);
+    let probed = Runtime::new().unwrap().block_on(members.probe(&[])).unwrap().members;
+    let leader = probed.iter().find(|member| member.state.as_ref().is_ok_and(|state| state.leader));
     let mut ids = Vec::new();
     for event in &events {
         let Event::Defragmented { member, result: Ok((before, after)), .. } = event else {
-            panic!("{steps:?} {events:?}");
+            panic!("{messages:?} {events:?}");
         };
         assert!(*before > 10 << 20 && *after < 4 << 20, "{before} {after}");
         ids.push(*member);
     }
-    assert_eq!(ids.len(), 3, "{steps:?}");
-    assert_eq!(ids.last().copied(), leader.map(|one| one.id));
+    assert_eq!(ids.len(), 3, "{messages:?}");
+    assert_eq!(ids.last().copied(), leader.map(|member| member.id));
+
     cluster.kill_member(2);
-    let (steps, events) = defragment(&members, forced);
-    assert!(matches!(events[..], [Event::DefragmentSkipped { .. }]), "{steps:?} {events:?}");
-    // The third: it led, and there is no new leader yet.
+    let (messages, events) = defragment(&members, forced);
+    assert!(matches!(events[..], [Event::DefragmentSkipped { .. }]), "{messages:?} {events:?}");
+    // The third reason applies if the killed member was the leader and no new one is elected yet.
     let reasons = [
         wording("defragment.member-down"),
         wording("defragment.member-errors"),
         wording("defragment.members-unknown"),
     ];
-    assert!(reasons.iter().any(|reason| steps[0].contains(reason)), "{steps:?}");
+    assert!(reasons.iter().any(|reason| messages[0].contains(reason)), "{messages:?}");
 }
 
 #[test]
-fn a_path_that_cannot_be_a_spool_does_not_cost_the_snapshot() {
-    let mut place = Backup::new();
-    let cluster = bulky(&mut place, 2);
-    let pace = Pace::new(&config(), None);
+fn save_succeeds_with_unusable_spool_directory() {
+    let mut backup = Backup::new();
+    let cluster = start_member_with_bulk_data(&mut backup, 2);
+    let pace = Pace::new(&capture_config(), None);
     let spool = Spool { directory: Path::new("/proc/none").to_owned(), max_size: 1 << 20 };
     let runtime = Runtime::new().unwrap();
-    runtime.block_on(save(&place, StoreOptions::default(), &cluster, &pace, Some(spool))).unwrap();
-    assert_eq!(place.ids().len(), 1);
+    runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, Some(spool))).unwrap();
+    assert_eq!(backup.ids().len(), 1);
 }
 
 mod timing {
     use super::*;
 
     #[test]
-    fn a_rate_limit_is_kept_and_reached() {
-        let mut place = Backup::new();
-        let _cluster = bulky(&mut place, 16);
-        let began = Instant::now();
-        place.run(&["snapshot", "save", "--rate-limit", "8MiB"]).ok();
-        let took = began.elapsed().as_secs_f64();
-        // What is on its way in buffers, at most 8 MiB, need not be waited for by etcd; all of it
-        // passes the limit.
-        assert!((1.9..6.0).contains(&took), "{took}");
-        place.run(&["verify", "latest", "--level", "content"]).ok();
-        place.run(&["snapshot", "save", "--rate-limit", "0"]).ends_with(2);
-        place.run(&["snapshot", "save", "--rate-limit", "fast"]).ends_with(2);
+    fn save_runs_at_the_rate_limit() {
+        let mut backup = Backup::new();
+        let _cluster = start_member_with_bulk_data(&mut backup, 16);
+
+        let started = Instant::now();
+        backup.run(&["snapshot", "save", "--rate-limit", "8MiB"]).ok();
+        let seconds = started.elapsed().as_secs_f64();
+        // etcd can finish early by the size of the buffers, at most 8 MiB. The save itself cannot,
+        // because all data passes through the rate limiter.
+        assert!((1.9..6.0).contains(&seconds), "{seconds}");
+        backup.run(&["verify", "latest", "--level", "content"]).ok();
+
+        backup.run(&["snapshot", "save", "--rate-limit", "0"]).ends_with(2);
+        backup.run(&["snapshot", "save", "--rate-limit", "fast"]).ends_with(2);
     }
 
     #[test]
-    fn a_read_transaction_that_is_open_too_long_is_given_up_with_nothing_recorded() {
-        let mut place = Backup::new();
-        let cluster = bulky(&mut place, 16);
+    fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
+        let mut backup = Backup::new();
+        let cluster = start_member_with_bulk_data(&mut backup, 16);
         let slow = CaptureConfig {
             rate_limit: Some(Size::mib(4)),
             max_hold: Span::seconds(1),
-            ..config()
+            ..capture_config()
         };
         let pace = Pace::new(&slow, None);
-        let began = Instant::now();
+
+        let started = Instant::now();
         let runtime = Runtime::new().unwrap();
         let error = runtime
-            .block_on(save(&place, StoreOptions::default(), &cluster, &pace, None))
+            .block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None))
             .expect_err("it is too slow");
-        assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
         assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
-        assert_eq!(place.ids(), Vec::<String>::new());
-        let left: Vec<_> =
-            place.objects().into_iter().filter(|key| key.contains("image")).collect();
-        assert_eq!(left, Vec::<String>::new());
-        // A pace that suits it.
-        let pace = Pace::new(&config(), None);
-        runtime.block_on(save(&place, StoreOptions::default(), &cluster, &pace, None)).unwrap();
-        assert_eq!(place.ids().len(), 1);
+
+        assert_eq!(backup.ids(), Vec::<String>::new());
+        let leftovers: Vec<_> =
+            backup.objects().into_iter().filter(|key| key.contains("image")).collect();
+        assert_eq!(leftovers, Vec::<String>::new());
+
+        // The save succeeds with the default limits.
+        let pace = Pace::new(&capture_config(), None);
+        runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None)).unwrap();
+        assert_eq!(backup.ids().len(), 1);
         assert!(pace.held() > Duration::ZERO && pace.held() < Duration::from_secs(30));
     }
 }

@@ -1,4 +1,4 @@
-//! Files of the host that are saved with each snapshot (`files`).
+//! The host files that are saved with each snapshot (the `files` setting).
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -11,108 +11,121 @@ use etcdr_tests::wording::{wording, wording_with};
 
 const TOKEN: &str = "a short token";
 
-/// An etcd, and a configuration that saves a folder with a manifest which names a file elsewhere.
-fn host(place: &mut Backup) -> Cluster {
-    let cluster = Cluster::new(newest(), 1, &place.dir().join("etcd"));
-    place.watch(&cluster);
-    fs::create_dir(place.path("pki")).unwrap();
-    fs::write(place.path("pki/token"), TOKEN).unwrap();
-    fs::set_permissions(place.path("pki/token"), fs::Permissions::from_mode(0o640)).unwrap();
-    symlink("token", place.path("pki/current")).unwrap();
-    fs::write(place.path("at-rest.yaml"), "keys").unwrap();
-    let flag = format!("- --encryption-provider-config={}\n", place.path("at-rest.yaml"));
-    fs::write(place.path("pki/kube-apiserver.yaml"), flag).unwrap();
-    fs::write(place.path("host.yaml"), format!("files: [{}]\n", place.path("pki"))).unwrap();
-    place.set("ETCDR_CONFIG", &place.path("host.yaml"));
+/// Starts etcd, and configures `files` to save a directory. The directory contains a static pod
+/// manifest that refers to a file outside it.
+fn set_up_host(backup: &mut Backup) -> Cluster {
+    let cluster = Cluster::new(newest(), 1, &backup.dir().join("etcd"));
+    backup.watch(&cluster);
+
+    fs::create_dir(backup.path("pki")).unwrap();
+    fs::write(backup.path("pki/token"), TOKEN).unwrap();
+    fs::set_permissions(backup.path("pki/token"), fs::Permissions::from_mode(0o640)).unwrap();
+    symlink("token", backup.path("pki/current")).unwrap();
+    fs::write(backup.path("at-rest.yaml"), "keys").unwrap();
+    let flag = format!("- --encryption-provider-config={}\n", backup.path("at-rest.yaml"));
+    fs::write(backup.path("pki/kube-apiserver.yaml"), flag).unwrap();
+
+    fs::write(backup.path("host.yaml"), format!("files: [{}]\n", backup.path("pki"))).unwrap();
+    backup.set("ETCDR_CONFIG", &backup.path("host.yaml"));
     cluster
 }
 
-fn archives(place: &Backup) -> Vec<String> {
-    place.objects().into_iter().filter(|key| key.contains("/files/")).collect()
+/// Returns the object keys of the host file tarballs.
+fn tarball_keys(backup: &Backup) -> Vec<String> {
+    backup.objects().into_iter().filter(|key| key.contains("/files/")).collect()
 }
 
+/// Exports the host files of the latest snapshot, and checks their contents and permissions.
 #[track_caller]
-fn assert_exported(place: &Backup, folder: &str, flags: &[&str]) {
-    let folder = place.path(folder);
-    place.json(&[&["snapshot", "export", "latest", "--files", &folder], flags].concat());
-    let below = |name| format!("{folder}{}", place.path(name));
+fn assert_exported(backup: &Backup, directory: &str, flags: &[&str]) {
+    let directory = backup.path(directory);
+    backup.json(&[&["snapshot", "export", "latest", "--files", &directory], flags].concat());
+
+    let exported = |name| format!("{directory}{}", backup.path(name));
     let mode = |path: &str| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(fs::read_to_string(below("pki/token")).unwrap(), TOKEN);
-    assert_eq!(fs::read_to_string(below("at-rest.yaml")).unwrap(), "keys");
-    assert_eq!(fs::read_link(below("pki/current")).unwrap(), Path::new("token"));
-    assert_eq!((mode(&folder), mode(&below("pki/token"))), (0o700, 0o640));
+    assert_eq!(fs::read_to_string(exported("pki/token")).unwrap(), TOKEN);
+    assert_eq!(fs::read_to_string(exported("at-rest.yaml")).unwrap(), "keys");
+    assert_eq!(fs::read_link(exported("pki/current")).unwrap(), Path::new("token"));
+    assert_eq!((mode(&directory), mode(&exported("pki/token"))), (0o700, 0o640));
 }
 
 #[test]
 fn files_are_saved_copied_rotated_and_deleted_with_their_snapshot() {
-    let mut place = Backup::new();
-    let _etcd = host(&mut place);
-    let first = place.save();
-    place.save();
-    for key in place.objects() {
-        let bytes = fs::read(place.object(&key)).unwrap();
+    let mut backup = Backup::new();
+    let _etcd = set_up_host(&mut backup);
+    let first_id = backup.save();
+    backup.save();
+    for key in backup.objects() {
+        let bytes = fs::read(backup.object(&key)).unwrap();
         assert!(!String::from_utf8_lossy(&bytes).contains("token"), "{key}");
     }
-    assert_exported(&place, "one", &[]);
-    place.run(&["snapshot", "export", "latest", "--files", &place.path("one")]).ends_with(1);
-    place.run(&["audit"]).ok();
 
-    let second = format!("file://{}", place.path("second"));
-    place.run(&["init", "--repository", &second, "--recipient", &place.recipient()]).ok();
-    place.run(&["copy", "--all", "--to", &second]).ok();
-    assert_exported(&place, "two", &["--repository", &second]);
+    assert_exported(&backup, "one", &[]);
+    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("one")]).ends_with(1);
+    backup.run(&["audit"]).ok();
 
-    place.run(&["snapshot", "delete", &first, "--force", "--yes"]).ok();
-    place.run(&["keygen", "--dir", &place.path("new")]).ok();
-    let [old, new] = ["keys", "new"].map(|dir| place.path(&format!("{dir}/identity.txt")));
+    let replica = format!("file://{}", backup.path("second"));
+    backup.run(&["init", "--repository", &replica, "--recipient", &backup.recipient()]).ok();
+    backup.run(&["copy", "--all", "--to", &replica]).ok();
+    assert_exported(&backup, "two", &["--repository", &replica]);
+
+    backup.run(&["snapshot", "delete", &first_id, "--force", "--yes"]).ok();
+    backup.run(&["keygen", "--dir", &backup.path("new")]).ok();
+    let [old_identity, new_identity] =
+        ["keys", "new"].map(|dir| backup.path(&format!("{dir}/identity.txt")));
     let origin = || {
-        let files = place.json(&["snapshot", "show", "latest"])["manifest"]["files"].clone();
+        let files = backup.json(&["snapshot", "show", "latest"])["manifest"]["files"].clone();
         ["host", "fingerprint"].map(|field| files[field].as_str().unwrap().to_owned())
     };
     let before_rotation = origin();
-    place.run(&["key", "replace", &place.path("new/recipient.txt")]).ok();
-    place.run(&["key", "rotate", "--identity", &old, "--identity", &new]).ok();
+    backup.run(&["key", "replace", &backup.path("new/recipient.txt")]).ok();
+    backup.run(&["key", "rotate", "--identity", &old_identity, "--identity", &new_identity]).ok();
     assert_eq!(origin(), before_rotation);
-    assert_exported(&place, "three", &["--identity", &new]);
-    place.run(&["snapshot", "export", "latest", "--files", &place.path("no")]).ends_with(12);
+    assert_exported(&backup, "three", &["--identity", &new_identity]);
+    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("no")]).ends_with(12);
 
-    assert_eq!(archives(&place).len(), 3);
-    place.run(&["prune", "--keep-last", "1", "--grace", "0"]).ok();
-    assert_eq!(archives(&place), [format!("default/files/{}.tar.age", place.ids()[0])]);
+    assert_eq!(tarball_keys(&backup).len(), 3);
+    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).ok();
+    assert_eq!(tarball_keys(&backup), [format!("default/files/{}.tar.age", backup.ids()[0])]);
 }
 
 #[test]
-fn lost_files_are_named_and_cost_no_snapshot() {
-    let mut place = Backup::new();
-    let _etcd = host(&mut place);
-    place.save();
-    let archive = place.object(&archives(&place)[0]);
+fn lost_host_files_are_reported_without_failing_the_snapshot() {
+    let mut backup = Backup::new();
+    let _etcd = set_up_host(&mut backup);
+    backup.save();
+    let tarball = backup.object(&tarball_keys(&backup)[0]);
+
     let defects: [fn(&Path); 2] =
         [|path| fs::write(path, "other").unwrap(), |path| fs::remove_file(path).unwrap()];
-    for (number, plant) in defects.into_iter().enumerate() {
-        plant(&archive);
-        place.run(&["verify", "latest"]).ends_with(3).saying("tar.age");
-        place.run(&["snapshot", "export", "latest", "--files", &place.path("no")]).ends_with(20);
-        let second = place.path(&format!("second{number}"));
-        let url = format!("file://{second}");
-        place.run(&["init", "--repository", &url, "--recipient", &place.recipient()]).ok();
-        place.run(&["copy", "--all", "--to", &url]).ok().saying(wording("copy.without-host-files"));
-        assert!(files_under(Path::new(&second)).iter().any(|key| key.contains("manifests")));
+    for (number, inject) in defects.into_iter().enumerate() {
+        inject(&tarball);
+        backup.run(&["verify", "latest"]).ends_with(3).saying("tar.age");
+        backup.run(&["snapshot", "export", "latest", "--files", &backup.path("no")]).ends_with(20);
+        let replica_dir = backup.path(&format!("second{number}"));
+        let url = format!("file://{replica_dir}");
+        backup.run(&["init", "--repository", &url, "--recipient", &backup.recipient()]).ok();
+        backup
+            .run(&["copy", "--all", "--to", &url])
+            .ok()
+            .saying(wording("copy.without-host-files"));
+        assert!(files_under(Path::new(&replica_dir)).iter().any(|key| key.contains("manifests")));
     }
-    fs::remove_file(place.path("at-rest.yaml")).unwrap();
-    place
+
+    fs::remove_file(backup.path("at-rest.yaml")).unwrap();
+    backup
         .run(&["snapshot", "save"])
         .ends_with(3)
-        .saying(&wording_with("save.host-file-skipped", &[&place.path("at-rest.yaml")]));
+        .saying(&wording_with("save.host-file-skipped", &[&backup.path("at-rest.yaml")]));
 }
 
 #[test]
-fn a_repository_without_encryption_gets_no_files() {
-    let mut place = Backup::new();
-    let _etcd = host(&mut place);
-    place.set("ETCDR_REPOSITORY", &format!("file://{}", place.path("plain")));
-    place.run(&["init", "--no-encryption", "--warnings-ok"]).ok();
-    place.run(&["snapshot", "save", "-o", "json"]).ends_with(3).with_notice("files.unencrypted");
-    assert!(!place.dir().join("plain/default/files").exists());
-    place.run(&["snapshot", "export", "latest", "--files", &place.path("no")]).ends_with(21);
+fn host_files_are_not_saved_to_unencrypted_repository() {
+    let mut backup = Backup::new();
+    let _etcd = set_up_host(&mut backup);
+    backup.set("ETCDR_REPOSITORY", &format!("file://{}", backup.path("plain")));
+    backup.run(&["init", "--no-encryption", "--warnings-ok"]).ok();
+    backup.run(&["snapshot", "save", "-o", "json"]).ends_with(3).with_notice("files.unencrypted");
+    assert!(!backup.dir().join("plain/default/files").exists());
+    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("no")]).ends_with(21);
 }

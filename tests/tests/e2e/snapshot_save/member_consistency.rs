@@ -1,8 +1,8 @@
-//! Members must agree before a snapshot is trusted.
+//! A save reports a member whose data differs from the others, and marks the snapshot as suspect.
 //!
-//! Goal: a member that silently holds other data is named, and the snapshot marked. Method: three
-//! members are restored to form one cluster, two from one snapshot and the third from another of
-//! the same revision, which is what the worst of etcd's own bugs left behind.
+//! The tests build a cluster from two snapshots that have the same revision but different data: two
+//! members from one snapshot and the third from the other. etcd's worst bugs have left clusters in
+//! this state.
 
 use std::path::PathBuf;
 
@@ -16,19 +16,19 @@ use etcdr_tests::wording::wording;
 
 use crate::{boot, three_members};
 
-/// Three members, of which the last holds other data than the others.
-pub(crate) fn with_a_dissenter(place: &mut Backup, version: &EtcdVersion) -> Cluster {
-    let members = three_members(place);
-    let initial = initial_cluster(&members);
-    let (agreeing, other) = members.split_at(2);
-    for (value, members) in [("agreed", agreeing), ("other", other)] {
-        let id = save_with_value(place, version, value);
-        restore_each(place, version, &id, members, &initial);
+/// Starts a three-member cluster whose last member has different data than the other two.
+pub(crate) fn with_a_dissenter(backup: &mut Backup, version: &EtcdVersion) -> Cluster {
+    let members = three_members(backup);
+    let initial_members = initial_cluster(&members);
+    let (agreeing, inconsistent) = members.split_at(2);
+    for (value, members) in [("agreed", agreeing), ("other", inconsistent)] {
+        let id = save_with_value(backup, version, value);
+        restore_each(backup, version, &id, members, &initial_members);
     }
     boot(version, members)
 }
 
-/// The id of that member, as etcdr writes it.
+/// Returns the ID of the inconsistent member `m2`, in hexadecimal as etcdr prints it.
 pub(crate) fn dissenter(cluster: &Cluster) -> String {
     let listed = cluster.ask(&["member", "list"]);
     let members = listed["members"].as_array().unwrap();
@@ -36,12 +36,13 @@ pub(crate) fn dissenter(cluster: &Cluster) -> String {
     format!("{:x}", third["ID"].as_u64().unwrap())
 }
 
-fn a_member_that_holds_other_data_is_named_and_the_snapshot_is_suspect(version: &EtcdVersion) {
-    let mut place = Backup::new();
-    let cluster = with_a_dissenter(&mut place, version);
-    place.watch(&cluster);
-    let said = place.run(&["snapshot", "save", "--output", "json"]).ends_with(3);
-    let report = said.saying(wording("save.hash-mismatch")).json();
+fn inconsistent_member_is_reported_and_snapshot_is_suspect(version: &EtcdVersion) {
+    let mut backup = Backup::new();
+    let cluster = with_a_dissenter(&mut backup, version);
+    backup.watch(&cluster);
+
+    let output = backup.run(&["snapshot", "save", "--output", "json"]).ends_with(3);
+    let report = output.saying(wording("save.hash-mismatch")).json();
     let hash = &report["manifest"]["hash_kv"];
     assert_eq!(hash["agreed"].as_array().unwrap().len(), 2, "{report}");
     let dissented = hash["dissented"].as_array().unwrap();
@@ -49,112 +50,120 @@ fn a_member_that_holds_other_data_is_named_and_the_snapshot_is_suspect(version: 
     let id = dissenter(&cluster);
     assert_eq!(dissented[0]["member_id"], id, "{report}");
     assert!(!report["manifest"]["suspect"].as_array().unwrap().is_empty(), "{report}");
-    let list = place.run(&["snapshot", "list"]).ok().stdout_text();
+
+    let list = backup.run(&["snapshot", "list"]).ok().stdout_text();
     assert!(list.contains(wording("list.suspect-mark")), "{list}");
 
-    // Asked of the dissenter alone: the majority's data is saved all the same.
+    // With only the inconsistent member as endpoint, the save still stores the majority's data.
     let dissenter = &cluster.endpoints[2];
     let save = ["snapshot", "save", "--output", "json", "--endpoints", dissenter];
-    let report = place.run(&save).ends_with(3).json();
+    let report = backup.run(&save).ends_with(3).json();
     assert_ne!(report["manifest"]["source"]["member_id"], id, "{report}");
     assert_eq!(report["manifest"]["hash_kv"]["dissented"][0]["member_id"], id, "{report}");
-    assert_eq!(value_in(&place, &report), "agreed");
+    assert_eq!(value_in(&backup, &report), "agreed");
 }
-test_each_version!(a_member_that_holds_other_data_is_named_and_the_snapshot_is_suspect);
+test_each_version!(inconsistent_member_is_reported_and_snapshot_is_suspect);
 
 #[test]
 #[ignore = "extended: slow"]
-fn without_a_majority_both_sides_are_kept_and_suspect() {
+fn without_majority_both_versions_are_saved_as_suspect() {
     let version = versions::newest();
-    let mut place = Backup::new();
-    let members: Vec<_> = three_members(&place).into_iter().take(2).collect();
-    let initial = initial_cluster(&members);
+    let mut backup = Backup::new();
+    let members: Vec<_> = three_members(&backup).into_iter().take(2).collect();
+    let initial_members = initial_cluster(&members);
     for (member, value) in members.iter().zip(["one", "two"]) {
-        let id = save_with_value(&mut place, version, value);
-        restore_each(&place, version, &id, std::slice::from_ref(member), &initial);
+        let id = save_with_value(&mut backup, version, value);
+        restore_each(&backup, version, &id, std::slice::from_ref(member), &initial_members);
     }
-    let before = place.ids();
+
+    let before = backup.ids();
     let cluster = boot(version, members);
-    place.watch(&cluster);
-    place.run(&["snapshot", "save"]).ends_with(3).saying(wording("save.no-majority"));
+    backup.watch(&cluster);
+    backup.run(&["snapshot", "save"]).ends_with(3).saying(wording("save.no-majority"));
+
     let mut values = Vec::new();
-    // Which ones are new, not which are first: the order within one second is chance.
-    let new = |known: &[String]| {
-        place.ids().into_iter().filter(|id| !known.contains(id)).collect::<Vec<_>>()
+    // Select the new snapshots by ID, because snapshots from the same second have no fixed order.
+    let ids_except = |old_ids: &[String]| {
+        backup.ids().into_iter().filter(|id| !old_ids.contains(id)).collect::<Vec<_>>()
     };
-    let saved = new(&before);
+    let saved = ids_except(&before);
     for id in &saved {
-        let shown = place.json(&["snapshot", "show", id]);
+        let shown = backup.json(&["snapshot", "show", id]);
         assert!(!shown["manifest"]["suspect"].as_array().unwrap().is_empty(), "{shown}");
-        values.push(value_in(&place, &shown));
+        values.push(value_in(&backup, &shown));
     }
     values.sort();
     assert_eq!(values, ["one", "two"]);
 
-    // By an agent the answer is the same: one document, which names the other snapshot.
-    let mut agent = Agent::new(&place, "split", cluster.endpoint(), "@yearly");
+    // A save through an agent has the same result: one report, which names the other snapshot.
+    let mut agent = Agent::new(&backup, "split", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.write();
-    agent.start(&place);
+    agent.start(&backup);
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let ask = |args: &[&str]| place.run(&[args, &["--agent", &socket]].concat());
-    until("it answers", || ask(&["status"]).code != 1, || agent.said());
-    let said = ask(&["snapshot", "save", "--output", "json"]).ends_with(3);
-    let report = said.saying(wording("save.no-majority")).json();
+    let run_via_agent = |args: &[&str]| backup.run(&[args, &["--agent", &socket]].concat());
+    until("it answers", || run_via_agent(&["status"]).code != 1, || agent.said());
+
+    let output = run_via_agent(&["snapshot", "save", "--output", "json"]).ends_with(3);
+    let report = output.saying(wording("save.no-majority")).json();
     let id = report["manifest"]["id"].as_str().unwrap();
-    let by_agent = new(&[before, saved].concat());
+    let by_agent = ids_except(&[before, saved].concat());
     assert_eq!(by_agent.len(), 2, "{report}");
-    let other = by_agent.iter().find(|other| *other != id).unwrap();
-    assert!(report["warnings"].to_string().contains(other.as_str()), "{report}");
+    let other_id = by_agent.iter().find(|other_id| *other_id != id).unwrap();
+    assert!(report["warnings"].to_string().contains(other_id.as_str()), "{report}");
 }
 
-/// The value of `/a` in the snapshot of a report: its exported file is searched for the values that
-/// were written.
-pub(crate) fn value_in(place: &Backup, report: &serde_json::Value) -> String {
+/// Returns the value of `/a` in the snapshot that `report` describes, by searching the exported
+/// file for the values that the tests write.
+pub(crate) fn value_in(backup: &Backup, report: &serde_json::Value) -> String {
     let id = report["manifest"]["id"].as_str().unwrap();
-    let file = place.path("exported.db");
+    let file = backup.path("exported.db");
     let _ = std::fs::remove_file(&file);
-    place.run(&["snapshot", "export", id, &file]).ok();
+    backup.run(&["snapshot", "export", id, &file]).ok();
     let bytes = std::fs::read(&file).unwrap();
-    let has = |value: &str| {
-        // Key, then value, as a row of `mvccpb.KeyValue` has them.
+
+    let contains_value = |value: &str| {
+        // The tag and length of the `value` field of an `mvccpb.KeyValue`, followed by the value.
         let needle = [&[0x2a, u8::try_from(value.len()).unwrap()][..], value.as_bytes()].concat();
         bytes.windows(needle.len()).any(|window| window == needle)
     };
-    let found: Vec<_> =
-        ["agreed", "other", "one", "two"].into_iter().filter(|value| has(value)).collect();
-    assert_eq!(found.len(), 1, "{found:?}");
-    found[0].to_owned()
+    let values: Vec<_> = ["agreed", "other", "one", "two"]
+        .into_iter()
+        .filter(|value| contains_value(value))
+        .collect();
+    assert_eq!(values.len(), 1, "{values:?}");
+    values[0].to_owned()
 }
 
-/// A cluster of one lives for three writes, is saved, and ends. Gives the snapshot's id: two saves
-/// within one second are both "latest".
-fn save_with_value(place: &mut Backup, version: &EtcdVersion, value: &str) -> String {
-    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path(value)));
+/// Starts a one-member cluster, writes `value` to three keys, and saves it. Returns the snapshot
+/// ID, because `latest` is ambiguous for two saves within one second.
+fn save_with_value(backup: &mut Backup, version: &EtcdVersion, value: &str) -> String {
+    let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path(value)));
     for key in ["/a", "/b", "/c"] {
         cluster.ctl(&["put", key, value]);
     }
-    place.watch(&cluster);
-    place.save()
+    backup.watch(&cluster);
+    backup.save()
 }
 
-/// Restores members one by one, as on machines of their own, by etcd's own tool: members that etcdr
-/// restores from different snapshots have different cluster ids, and never meet.
+/// Restores each member separately with etcd's own tool, as if on its own host. etcdr cannot be
+/// used, because it gives members from different snapshots different cluster IDs.
 fn restore_each(
-    place: &Backup,
+    backup: &Backup,
     version: &EtcdVersion,
     id: &str,
     members: &[MemberAt],
-    initial: &str,
+    initial_members: &str,
 ) {
-    let file = place.path("one-side.db");
+    let file = backup.path("one-side.db");
     let _ = std::fs::remove_file(&file);
-    place.run(&["snapshot", "export", id, &file]).ok();
+    backup.run(&["snapshot", "export", id, &file]).ok();
+
     for member in members {
         let mut tool = command(version.restorer());
         tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", &member.name]);
         tool.arg("--data-dir").arg(&member.data_dir);
-        tool.args(["--initial-cluster", initial, "--initial-cluster-token", "one-cluster"]);
+        tool.args(["--initial-cluster", initial_members, "--initial-cluster-token", "one-cluster"]);
         tool.args(["--initial-advertise-peer-urls", &member.peer]);
         finish(&mut tool, &[]).ok();
     }

@@ -1,7 +1,7 @@
-//! What a save asks of etcd besides the stream makes it better, and is never needed.
+//! A save needs only etcd's snapshot stream. Its other requests are optional.
 //!
-//! Goal: whatever is not answered is recorded and said, with exit code 3, and the snapshot is taken
-//! within a few seconds. Method: a proxy answers each question in each way in which it can fail.
+//! If an optional request fails, the save records and reports the failure, exits with code 3, and
+//! still finishes within a few seconds. A proxy makes each request fail in each possible way.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,11 +14,10 @@ use etcdr_tests::wording::wording;
 use etcdr_tests::{versions, workload};
 use serde_json::Value;
 
-/// Most time by which all questions together may delay a save; the rest is what a loaded machine
-/// takes.
-const DELAY: Duration = Duration::from_secs(15);
+/// The time limit for a save whose optional requests fail, with headroom for a busy host.
+const MAX_SAVE_DURATION: Duration = Duration::from_secs(15);
 
-/// The ways in which a call fails: refused, not allowed, not known, out of order, silent.
+/// The ways in which a call can fail: five gRPC errors, and no response at all.
 const FAILURES: [Answer; 6] = [
     Answer::Error(14, "etcdserver: no leader"),
     Answer::Error(7, "etcdserver: permission denied"),
@@ -28,8 +27,8 @@ const FAILURES: [Answer; 6] = [
     Answer::Hangs,
 ];
 
-/// Calls, and what the manifest names when they fail.
-const QUESTIONS: [(&str, &str); 5] = [
+/// The optional gRPC calls, each with the name under which the manifest records its failure.
+const OPTIONAL_CALLS: [(&str, &str); 5] = [
     ("Status", "status"),
     ("MemberList", "members"),
     ("Alarm", "alarms"),
@@ -37,89 +36,107 @@ const QUESTIONS: [(&str, &str); 5] = [
     ("HashKV", "hash_kv"),
 ];
 
-fn unasked(manifest: &Value) -> Vec<&str> {
-    let all = manifest["unasked"].as_array().into_iter().flatten();
-    all.map(|one| one["question"].as_str().unwrap()).collect()
+/// Returns the optional requests that the manifest lists as unanswered.
+fn unanswered_questions(manifest: &Value) -> Vec<&str> {
+    let entries = manifest["unasked"].as_array().into_iter().flatten();
+    entries.map(|entry| entry["question"].as_str().unwrap()).collect()
 }
 
-/// A save in full, through the proxy alone.
-fn save(place: &Backup, proxy: &GrpcProxy) -> Said {
+/// Takes a snapshot with a full hash comparison, using the proxy as the only endpoint.
+fn save(backup: &Backup, proxy: &GrpcProxy) -> Said {
     let save = ["snapshot", "save", "--agreement", "full", "--output", "json"];
-    place.run(&[&save[..], &["--endpoints", &proxy.endpoint]].concat())
+    backup.run(&[&save[..], &["--endpoints", &proxy.endpoint]].concat())
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn no_question_is_needed_however_it_fails() {
-    let mut place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn save_succeeds_when_any_optional_request_fails() {
+    let mut backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     workload::write(&cluster, 6, 4);
-    place.watch(&cluster);
+    backup.watch(&cluster);
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
-    let report = save(&place, &proxy).ok().json();
+
+    let report = save(&backup, &proxy).ok().json();
     assert!(report["manifest"].get("unasked").is_none(), "{report}");
-    for (call, question) in QUESTIONS {
-        for answer in FAILURES {
-            proxy.answer(&[(call, answer)]);
-            let began = Instant::now();
-            let said = save(&place, &proxy).ends_with(3);
-            assert!(began.elapsed() < DELAY, "{call} {answer:?}: {:?}", began.elapsed());
-            let report = said.json();
+
+    for (call, question) in OPTIONAL_CALLS {
+        for failure in FAILURES {
+            proxy.answer(&[(call, failure)]);
+            let started = Instant::now();
+            let output = save(&backup, &proxy).ends_with(3);
+            assert!(
+                started.elapsed() < MAX_SAVE_DURATION,
+                "{call} {failure:?}: {:?}",
+                started.elapsed()
+            );
+
+            let report = output.json();
             let manifest = &report["manifest"];
-            assert!(unasked(manifest).contains(&question), "{call} {answer:?}: {report}");
-            assert!(manifest.get("suspect").is_none(), "{call} {answer:?}: {report}");
+            assert!(
+                unanswered_questions(manifest).contains(&question),
+                "{call} {failure:?}: {report}"
+            );
+            assert!(manifest.get("suspect").is_none(), "{call} {failure:?}: {report}");
             assert!(!manifest["warnings"].as_array().unwrap().is_empty(), "{report}");
             let id = manifest["id"].as_str().unwrap();
-            place.run(&["verify", id, "--level", "semantic"]).ok();
+            backup.run(&["verify", id, "--level", "semantic"]).ok();
         }
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_snapshot_is_taken_where_nothing_but_the_snapshot_is_granted() {
-    let place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn save_succeeds_when_all_optional_requests_fail() {
+    let backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
-    for answer in FAILURES {
-        let all: Vec<_> = QUESTIONS.iter().map(|(call, _)| (*call, answer)).collect();
-        proxy.answer(&[&all[..], &[("Watch", answer)]].concat());
-        let began = Instant::now();
-        let said = place.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]).ends_with(3);
-        assert!(began.elapsed() < DELAY, "{answer:?}: {:?}", began.elapsed());
-        assert!(said.stderr.contains(wording("save.alarms-unknown")), "{said:?}");
-        let report = place.json(&["snapshot", "show", said.stdout_text().trim()]);
+
+    for failure in FAILURES {
+        let rules: Vec<_> = OPTIONAL_CALLS.iter().map(|(call, _)| (*call, failure)).collect();
+        proxy.answer(&[&rules[..], &[("Watch", failure)]].concat());
+        let started = Instant::now();
+        let output = backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]).ends_with(3);
+        assert!(started.elapsed() < MAX_SAVE_DURATION, "{failure:?}: {:?}", started.elapsed());
+        assert!(output.stderr.contains(wording("save.alarms-unknown")), "{output:?}");
+
+        let report = backup.json(&["snapshot", "show", output.stdout_text().trim()]);
         let manifest = &report["manifest"];
-        let all = ["status", "linearizable_read", "alarms", "members"];
-        assert_eq!(unasked(manifest), all, "{answer:?}: {report}");
-        assert!(manifest.get("suspect").is_none(), "{answer:?}: {report}");
+        let expected = ["status", "linearizable_read", "alarms", "members"];
+        assert_eq!(unanswered_questions(manifest), expected, "{failure:?}: {report}");
+        assert!(manifest.get("suspect").is_none(), "{failure:?}: {report}");
     }
-    // Nothing but the snapshot is refused: that is an error, and says what is needed.
+
+    // If the snapshot call itself is denied, the save fails and names the required role.
     proxy.answer(&[("Snapshot", FAILURES[1])]);
-    let denied = place.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]);
+    let denied = backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]);
     denied.ends_with(1).saying(wording("etcd.root-role-needed"));
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn the_check_says_what_is_missing_and_what_is_only_missed() {
-    let place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn config_check_warns_about_optional_requests_and_fails_on_required_ones() {
+    let backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
-    let file = place.path("check.yaml");
+    let file = backup.path("check.yaml");
     let config = serde_json::json!({
         "etcd": {"endpoint": proxy.endpoint},
-        "repository": {"url": place.repository},
+        "repository": {"url": backup.repository},
     });
     std::fs::write(&file, config.to_string()).unwrap();
-    let check = |name: &str| -> String {
-        let said = place.run(&["config", "check", "--config", &file, "--output", "json"]);
-        let report = said.json();
-        let all = report["checks"].as_array().unwrap();
-        let one = all.iter().find(|one| one["name"] == name);
-        one.unwrap_or_else(|| panic!("no {name} in {report}"))["result"].as_str().unwrap().into()
+
+    let check_result = |name: &str| -> String {
+        let output = backup.run(&["config", "check", "--config", &file, "--output", "json"]);
+        let report = output.json();
+        let checks = report["checks"].as_array().unwrap();
+        let Some(check) = checks.iter().find(|check| check["name"] == name) else {
+            panic!("no {name} in {report}");
+        };
+        check["result"].as_str().unwrap().into()
     };
+
     for (call, name) in [
         ("Status", "etcd.connect"),
         ("MemberList", "etcd.members"),
@@ -127,26 +144,28 @@ fn the_check_says_what_is_missing_and_what_is_only_missed() {
         ("Range", "etcd.quorum"),
         ("HashKV", "etcd.rights"),
     ] {
-        for answer in [FAILURES[1], Answer::Hangs] {
-            proxy.answer(&[(call, answer)]);
-            assert_eq!(check(name), "warning", "{call} {answer:?}");
+        for failure in [FAILURES[1], Answer::Hangs] {
+            proxy.answer(&[(call, failure)]);
+            assert_eq!(check_result(name), "warning", "{call} {failure:?}");
         }
     }
+
     proxy.answer(&[("Snapshot", FAILURES[1])]);
-    assert_eq!(check("etcd.rights"), "failed");
+    assert_eq!(check_result("etcd.rights"), "failed");
     proxy.answer(&[]);
-    assert_eq!(check("etcd.rights"), "passed");
+    assert_eq!(check_result("etcd.rights"), "passed");
 }
 
 #[test]
-fn a_log_in_that_cannot_be_answered_is_no_obstacle_where_none_is_needed() {
-    let place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+fn failed_login_does_not_block_save_when_auth_is_disabled() {
+    let backup = Backup::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
-    for answer in [FAILURES[0], FAILURES[2], Answer::Hangs] {
-        proxy.answer(&[("Authenticate", answer)]);
+
+    for failure in [FAILURES[0], FAILURES[2], Answer::Hangs] {
+        proxy.answer(&[("Authenticate", failure)]);
         let save = ["snapshot", "save", "--user", "root:x", "--endpoints", &proxy.endpoint];
-        let said = place.run(&save);
-        assert!(matches!(said.code, 0 | 3), "{answer:?}: {said:?}");
+        let output = backup.run(&save);
+        assert!(matches!(output.code, 0 | 3), "{failure:?}: {output:?}");
     }
 }
