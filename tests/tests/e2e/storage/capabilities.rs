@@ -1,5 +1,5 @@
-//! Stores that do not do everything: no conditions of writes, checksums that are wanted or not
-//! taken, nothing that may be deleted.
+//! Storage backends with limitations: no conditional writes, required or unsupported checksums,
+//! delayed listings, or no permission to delete.
 
 use std::sync::atomic::Ordering;
 
@@ -11,47 +11,52 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::Method;
 
-fn import(place: &Backup) -> etcdr_tests::process::Said {
+/// Imports the shared test snapshot.
+fn import(backup: &Backup) -> etcdr_tests::process::Said {
     let source = Source::of(versions::newest());
-    place.run(&["snapshot", "import", &source.file.display().to_string()])
+    backup.run(&["snapshot", "import", &source.file.display().to_string()])
 }
 
-fn place_without_repository(s3: &S3) -> Backup {
-    let mut place = Backup::without_repository();
+/// Returns a fixture that points to the S3 server, without running `init`.
+fn uninitialized_fixture(s3: &S3) -> Backup {
+    let mut backup = Backup::without_repository();
     for (name, value) in s3.env(&s3.address) {
-        place.set(name, &value);
+        backup.set(name, &value);
     }
-    place.set("ETCDR_REPOSITORY", &s3.url());
-    place
+    backup.set("ETCDR_REPOSITORY", &s3.url());
+    backup
 }
 
 #[test]
-fn a_second_init_never_replaces_the_first_whatever_the_store_ignores() {
+fn second_init_fails_even_without_conditional_writes() {
     let s3 = S3::start();
     s3.quirks.ignores_condition.store(true, Ordering::Relaxed);
-    let place = place_without_repository(&s3);
-    let recipient = place.recipient();
-    place
+    let backup = uninitialized_fixture(&s3);
+    let recipient = backup.recipient();
+    backup
         .run(&["init", "--recipient", &recipient])
         .ends_with(3)
         .saying(wording("repository.single-writer"));
-    let other = place.path("other");
-    place.run(&["keygen", "--dir", &other]).ok();
+
+    let other = backup.path("other");
+    backup.run(&["keygen", "--dir", &other]).ok();
     let other = format!("{other}/recipient.txt");
-    place.run(&["init", "--recipient", &other]).ends_with(1).saying(wording("repository.exists"));
-    import(&place).ok();
-    place.run(&["verify", "latest", "--level", "content"]).ok();
-    let audit = place.run(&["audit", "--dry-run"]);
-    let audit = if audit.code == 2 { place.run(&["audit"]) } else { audit };
+    backup.run(&["init", "--recipient", &other]).ends_with(1).saying(wording("repository.exists"));
+
+    import(&backup).ok();
+    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    let audit = backup.run(&["audit", "--dry-run"]);
+    let audit = if audit.code == 2 { backup.run(&["audit"]) } else { audit };
     assert!(audit.stderr.contains("store.unconditional"), "{}", audit.stderr);
 }
 
 #[test]
-fn a_store_that_keeps_the_condition_is_remembered_as_such() {
+fn init_records_support_for_conditional_writes() {
     let s3 = S3::start();
-    let place = place_without_repository(&s3);
-    let recipient = place.recipient();
-    place.run(&["init", "--recipient", &recipient]).ok();
+    let backup = uninitialized_fixture(&s3);
+    let recipient = backup.recipient();
+    backup.run(&["init", "--recipient", &recipient]).ok();
+
     let file = s3.bucket().join("etcd/etcdr.json");
     let info: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
     assert_eq!(info["conditional_writes"], true);
@@ -59,52 +64,56 @@ fn a_store_that_keeps_the_condition_is_remembered_as_such() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn checksums_are_sent_where_they_are_wanted_and_left_out_where_they_are_refused() {
-    for (name, wants, refuses, condition) in [
+fn upload_checksums_are_sent_if_required_and_omitted_if_rejected() {
+    for (name, requires_checksum, rejects_checksum, has_conditional_writes) in [
         ("a bucket with a default retention", true, false, true),
         ("a store that knows no checksums", false, true, true),
         ("a retention, and no conditions of writes", true, false, false),
         ("neither checksums nor conditions", false, true, false),
     ] {
         let s3 = S3::start();
-        s3.quirks.wants_checksum.store(wants, Ordering::Relaxed);
-        s3.quirks.refuses_checksum.store(refuses, Ordering::Relaxed);
-        s3.quirks.refuses_condition.store(!condition, Ordering::Relaxed);
-        let place = place_without_repository(&s3);
-        let code = if condition { 0 } else { 3 };
-        let said = place.run(&["init", "--recipient", &place.recipient()]);
-        assert_eq!(said.code, code, "{name}: {said:?}");
-        import(&place).ok();
-        import(&place).ok();
-        place.run(&["verify", "latest", "--level", "content"]).ok();
-        place.run(&["prune", "--keep-last", "1"]).ok();
-        assert_eq!(place.ids().len(), 1, "{name}: one of two was deleted");
+        s3.quirks.wants_checksum.store(requires_checksum, Ordering::Relaxed);
+        s3.quirks.refuses_checksum.store(rejects_checksum, Ordering::Relaxed);
+        s3.quirks.refuses_condition.store(!has_conditional_writes, Ordering::Relaxed);
+
+        let backup = uninitialized_fixture(&s3);
+        let code = if has_conditional_writes { 0 } else { 3 };
+        let output = backup.run(&["init", "--recipient", &backup.recipient()]);
+        assert_eq!(output.code, code, "{name}: {output:?}");
+
+        import(&backup).ok();
+        import(&backup).ok();
+        backup.run(&["verify", "latest", "--level", "content"]).ok();
+        backup.run(&["prune", "--keep-last", "1"]).ok();
+        assert_eq!(backup.ids().len(), 1, "{name}: one of two was deleted");
     }
 }
 
 #[test]
-fn a_listing_that_is_late_is_not_a_snapshot_that_is_gone() {
+fn delayed_listing_is_not_reported_as_missing_snapshot() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let _cluster = crate::one_member_cluster(&mut place);
-    let id = place.save();
-    place.run(&["verify", "latest", "--level", "manifest"]).ok();
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let _cluster = crate::one_member_cluster(&mut backup);
+    let id = backup.save();
+    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
+
     s3.quirks.lists_late.store(true, Ordering::Relaxed);
-    let said =
-        place.run(&["verify", "latest"]).ends_with(21).saying(wording("snapshot.not-listed-yet"));
+    let output =
+        backup.run(&["verify", "latest"]).ends_with(21).saying(wording("snapshot.not-listed-yet"));
     assert!(
-        said.stderr.contains(&id) && !said.stderr.contains(wording("snapshot.missing")),
+        output.stderr.contains(&id) && !output.stderr.contains(wording("snapshot.missing")),
         "{}",
-        said.stderr
+        output.stderr
     );
+
     s3.quirks.lists_late.store(false, Ordering::Relaxed);
-    place.run(&["verify", "latest", "--level", "manifest"]).ok();
+    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
 }
 
 #[test]
-fn where_nothing_may_be_deleted_an_image_is_stored_once() {
+fn snapshot_data_is_stored_once_without_delete_permission() {
     let s3 = S3::start();
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
     s3.quirks.refuse(Some(Refusal {
         method: Some(Method::DELETE),
         part: "",
@@ -112,30 +121,34 @@ fn where_nothing_may_be_deleted_an_image_is_stored_once() {
         code: "AccessDenied",
         more: "",
     }));
-    import(&place).ok();
+
+    import(&backup).ok();
     let images: Vec<_> = s3.objects().into_iter().filter(|key| key.contains("/images/")).collect();
-    assert!(matches!(images.as_slice(), [one] if one.ends_with(".part")), "{images:?}");
-    place.run(&["verify", "latest", "--level", "content"]).ok();
-    place.run(&["audit"]).ok();
-    // And with the right to delete, a sweep takes nothing of it.
+    assert!(matches!(images.as_slice(), [image] if image.ends_with(".part")), "{images:?}");
+    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    backup.run(&["audit"]).ok();
+
+    // Once deletes are permitted, garbage collection must still keep the snapshot data.
     s3.quirks.refuse(None);
-    let _ = place.run(&["prune", "--keep-last", "5", "--grace", "0s"]);
-    place.run(&["verify", "latest", "--level", "content"]).ok();
+    let _ = backup.run(&["prune", "--keep-last", "5", "--grace", "0s"]);
+    backup.run(&["verify", "latest", "--level", "content"]).ok();
 }
 
-/// Ceph answers so under the policies of `examples/s3`.
+/// Ceph denies access to missing objects under the policies in `examples/s3`.
 #[test]
-fn what_a_store_denies_and_does_not_list_is_absent() {
+fn denied_object_counts_as_missing_if_it_is_not_listed() {
     let s3 = S3::start();
     s3.quirks.denies_absent.store(true, Ordering::Relaxed);
-    let place = place_without_repository(&s3);
-    place.run(&["snapshot", "list"]).ends_with(10).saying(wording("repository.missing"));
-    place.run(&["init", "--recipient", &place.recipient()]).ok();
-    import(&place).ok();
-    place.run(&["verify", "latest", "--level", "content"]).ok();
-    place.run(&["audit"]).ok();
-    place.run(&["prune", "--keep-last", "1"]).ok();
-    // What is there and may not be read stays denied.
+    let backup = uninitialized_fixture(&s3);
+
+    backup.run(&["snapshot", "list"]).ends_with(10).saying(wording("repository.missing"));
+    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+    import(&backup).ok();
+    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    backup.run(&["audit"]).ok();
+    backup.run(&["prune", "--keep-last", "1"]).ok();
+
+    // An object that exists but cannot be read is still reported as denied.
     s3.quirks.refuse(Some(Refusal {
         method: Some(Method::GET),
         part: "etcdr.json",
@@ -143,5 +156,5 @@ fn what_a_store_denies_and_does_not_list_is_absent() {
         code: "AccessDenied",
         more: "",
     }));
-    place.run(&["snapshot", "list"]).ends_with(1).saying(wording("storage.denied"));
+    backup.run(&["snapshot", "list"]).ends_with(1).saying(wording("storage.denied"));
 }

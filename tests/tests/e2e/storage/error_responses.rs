@@ -1,5 +1,5 @@
-//! What a store answers is said by its code, with the right advice, and without secrets; odd
-//! variables are trimmed or refused by name.
+//! Storage errors are reported by their code, with suitable advice and without secrets. Malformed
+//! environment variables are trimmed, or rejected with an error that names the variable.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,15 +12,17 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use hyper::Method;
 
-fn import(place: &Backup) -> etcdr_tests::process::Said {
+/// Imports the shared test snapshot.
+fn import(backup: &Backup) -> etcdr_tests::process::Said {
     let source = Source::of(versions::newest());
-    place.run(&["snapshot", "import", &source.file.display().to_string()])
+    backup.run(&["snapshot", "import", &source.file.display().to_string()])
 }
 
-/// Status, code and the rest of the answer; exit code; what the error and its advice say.
-type Answer = (u16, &'static str, &'static str, i32, &'static str, &'static str);
+/// A storage error response (HTTP status, error code and XML body), followed by etcdr's expected
+/// exit code, error message and advice.
+type ErrorCase = (u16, &'static str, &'static str, i32, &'static str, &'static str);
 
-fn answers() -> Vec<Answer> {
+fn error_cases() -> Vec<ErrorCase> {
     vec![
         (
             403,
@@ -102,19 +104,22 @@ fn answers() -> Vec<Answer> {
 }
 
 #[test]
-fn what_a_store_answers_is_said_by_its_code_with_the_right_advice() {
+fn storage_error_codes_map_to_message_and_advice() {
     let s3 = S3::start();
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    for (status, code, more, exit, says, next) in answers() {
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+
+    for (status, code, more, exit_code, message, advice) in error_cases() {
         let refusal = Refusal { method: None, part: "", status, code, more };
         s3.quirks.refuse(Some(refusal));
-        let began = Instant::now();
-        let said = place.run(&["snapshot", "list"]).ends_with(exit).saying(says).saying(next);
-        assert!(!said.stderr.contains("hunter2"), "{}", said.stderr);
-        assert!(!said.stderr.contains("169.254"), "{}", said.stderr);
-        assert!(began.elapsed() < Duration::from_secs(10), "{code} is not tried again");
+        let started = Instant::now();
+        let output =
+            backup.run(&["snapshot", "list"]).ends_with(exit_code).saying(message).saying(advice);
+        assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+        assert!(!output.stderr.contains("169.254"), "{}", output.stderr);
+        assert!(started.elapsed() < Duration::from_secs(10), "{code} is not tried again");
     }
-    // Only one kind of request is refused, and the error names it.
+
+    // If only one kind of request is denied, the error names that request.
     s3.quirks.refuse(Some(Refusal {
         method: Some(Method::GET),
         part: "list-type",
@@ -122,21 +127,22 @@ fn what_a_store_answers_is_said_by_its_code_with_the_right_advice() {
         code: "AccessDenied",
         more: "",
     }));
-    place
+    backup
         .run(&["snapshot", "list"])
         .ends_with(1)
         .saying("list")
         .saying(wording("storage.denied"))
         .saying(wording("storage.denied-advice"));
+
     s3.quirks.refuse(None);
-    place.run(&["snapshot", "list"]).ok();
+    backup.run(&["snapshot", "list"]).ok();
 }
 
 #[test]
-fn an_image_in_the_archive_is_not_called_damaged_or_denied() {
+fn archive_storage_class_is_not_reported_as_corruption() {
     let s3 = S3::start();
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    import(&place).ok();
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    import(&backup).ok();
     s3.quirks.refuse(Some(Refusal {
         method: Some(Method::GET),
         part: "/images/",
@@ -144,53 +150,59 @@ fn an_image_in_the_archive_is_not_called_damaged_or_denied() {
         code: "InvalidObjectState",
         more: "<StorageClass>GLACIER</StorageClass>",
     }));
-    let said = place.run(&["verify", "latest"]);
-    assert!(said.stderr.contains(wording("storage.archived")), "{}", said.stderr);
-    assert_ne!(said.code, 20, "{}", said.stderr);
+
+    let output = backup.run(&["verify", "latest"]);
+    assert!(output.stderr.contains(wording("storage.archived")), "{}", output.stderr);
+    assert_ne!(output.code, 20, "{}", output.stderr);
 }
 
 #[test]
-fn a_conflict_of_two_requests_is_tried_again() {
+fn conflicting_write_is_retried() {
     let s3 = S3::start();
     s3.quirks.conflicts.store(true, Ordering::Relaxed);
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    import(&place).ok();
-    assert_eq!(place.ids().len(), 1);
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    import(&backup).ok();
+    assert_eq!(backup.ids().len(), 1);
 }
 
 #[test]
-fn no_credentials_are_no_address_of_a_metadata_service() {
+fn missing_credentials_error_does_not_mention_metadata_url() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    place.unset("AWS_ACCESS_KEY_ID");
-    place.unset("AWS_SECRET_ACCESS_KEY");
-    place.set("AWS_METADATA_ENDPOINT", "http://127.0.0.1:1");
-    for (disabled, why) in [
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    backup.unset("AWS_ACCESS_KEY_ID");
+    backup.unset("AWS_SECRET_ACCESS_KEY");
+    backup.set("AWS_METADATA_ENDPOINT", "http://127.0.0.1:1");
+
+    for (disabled, reason) in [
         ("false", wording("storage.no-instance-credentials")),
         ("true", "AWS_EC2_METADATA_DISABLED"),
     ] {
-        place.set("AWS_EC2_METADATA_DISABLED", disabled);
-        let said =
-            place.run(&["snapshot", "list"]).ends_with(1).saying(wording("storage.no-credentials"));
-        assert!(said.stderr.contains("AWS_ACCESS_KEY_ID"), "{}", said.stderr);
-        assert!(!said.stderr.contains("127.0.0.1:1/"), "{}", said.stderr);
-        let _ = said.saying(why);
+        backup.set("AWS_EC2_METADATA_DISABLED", disabled);
+        let output = backup
+            .run(&["snapshot", "list"])
+            .ends_with(1)
+            .saying(wording("storage.no-credentials"));
+        assert!(output.stderr.contains("AWS_ACCESS_KEY_ID"), "{}", output.stderr);
+        assert!(!output.stderr.contains("127.0.0.1:1/"), "{}", output.stderr);
+        let _ = output.saying(reason);
     }
 }
 
-/// The environment has credentials of something else.
+/// The environment contains unrelated credentials, over which the file must take precedence.
 #[test]
-fn a_credentials_file_is_read_in_each_form_or_named_with_its_line() {
+fn credentials_file_formats_are_parsed_and_errors_name_the_line() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    place.set("AWS_ACCESS_KEY_ID", "other");
-    place.set("AWS_SECRET_ACCESS_KEY", "other");
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    backup.set("AWS_ACCESS_KEY_ID", "other");
+    backup.set("AWS_SECRET_ACCESS_KEY", "other");
+
     let lines: String =
         s3.env(&s3.address).iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     let profile = lines.replace("AWS_REGION", "region").replace("AWS_ENDPOINT_URL", "endpoint_url");
     let profile = profile.replace("AWS_ACCESS_KEY_ID", "aws_access_key_id").replace('=', " = ");
     let syntax_error = format!("store.env: {}", wording_with("storage.credentials-syntax", &[&5]));
-    for (text, code, says) in [
+
+    for (text, code, message) in [
         (lines.clone(), 0, ""),
         (format!("[default]\n{profile}"), 0, ""),
         (format!("\u{feff}{lines}"), 0, ""),
@@ -198,43 +210,46 @@ fn a_credentials_file_is_read_in_each_form_or_named_with_its_line() {
         (format!("{lines}secret\n"), 1, &syntax_error),
         ("access_key=x\n".to_owned(), 1, wording("storage.credentials-unknown-variables")),
     ] {
-        std::fs::write(place.path("store.env"), &text).unwrap();
-        let config = format!("repository: {{credentials_file: {}}}", place.path("store.env"));
-        std::fs::write(place.path("store.yaml"), config).unwrap();
-        let said = place.run(&["--config", &place.path("store.yaml"), "snapshot", "list"]);
-        assert_eq!(said.code, code, "{text}: {said:?}");
-        let _ = said.saying(says);
+        std::fs::write(backup.path("store.env"), &text).unwrap();
+        let config = format!("repository: {{credentials_file: {}}}", backup.path("store.env"));
+        std::fs::write(backup.path("store.yaml"), config).unwrap();
+        let output = backup.run(&["--config", &backup.path("store.yaml"), "snapshot", "list"]);
+        assert_eq!(output.code, code, "{text}: {output:?}");
+        let _ = output.saying(message);
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn odd_variables_are_trimmed_or_refused_by_name() {
+fn malformed_aws_variables_are_trimmed_or_rejected_by_name() {
     let s3 = S3::start();
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
     let env: Vec<(&str, String)> = s3.env(&s3.address);
-    let value = |name: &str| env.iter().find(|(one, _)| *one == name).unwrap().1.clone();
+    let value = |name: &str| env.iter().find(|(variable, _)| *variable == name).unwrap().1.clone();
+
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION", "AWS_ENDPOINT_URL"] {
         for (before, after) in [("", "\n"), ("", "\r\n"), (" ", " "), ("\t", ""), ("\u{feff}", "")]
         {
-            let mut place = place_like(&place, &env);
-            place.set(name, &format!("{before}{}{after}", value(name)));
-            place.run(&["snapshot", "list"]).ok();
+            let mut backup = fixture_with_env(&backup, &env);
+            backup.set(name, &format!("{before}{}{after}", value(name)));
+            backup.run(&["snapshot", "list"]).ok();
         }
-        let mut place = place_like(&place, &env);
-        place.set(name, "hunter2\n2");
-        let said = place.run(&["snapshot", "list"]).ends_with(2).saying(name);
-        assert!(!said.stderr.contains("hunter2"), "{}", said.stderr);
+
+        let mut backup = fixture_with_env(&backup, &env);
+        backup.set(name, "hunter2\n2");
+        let output = backup.run(&["snapshot", "list"]).ends_with(2).saying(name);
+        assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
     }
-    let mut place = place_like(&place, &env);
-    place.set("AWS_ENDPOINT_URL", &s3.address);
-    place.run(&["snapshot", "list"]).ends_with(2).saying("AWS_ENDPOINT_URL").saying("https://");
+
+    let mut backup = fixture_with_env(&backup, &env);
+    backup.set("AWS_ENDPOINT_URL", &s3.address);
+    backup.run(&["snapshot", "list"]).ends_with(2).saying("AWS_ENDPOINT_URL").saying("https://");
 }
 
-/// What comes from a file or a ConfigMap ends with a line.
+/// A value that comes from a file or a ConfigMap often ends with a newline.
 #[test]
-fn variables_are_taken_without_what_stands_around_them() {
-    let (mut place, id) = crate::place_with_snapshot(versions::newest());
+fn whitespace_around_environment_variables_is_ignored() {
+    let (mut backup, id) = crate::place_with_snapshot(versions::newest());
     for (name, value) in [
         ("ETCDR_CLUSTER", "default\n"),
         ("ETCDR_CONFIG", "/dev/null\r\n"),
@@ -242,41 +257,44 @@ fn variables_are_taken_without_what_stands_around_them() {
         ("ETCDR_PUBLIC_KEY", "\n"),
         ("ETCDCTL_ENDPOINTS", "\t127.0.0.1:1\n"),
     ] {
-        place.set(name, value);
-        let said = place.run(&["verify", "latest", "--level", "content"]).ok();
-        assert!(said.stdout_text().contains(&id), "{name}: {said:?}");
+        backup.set(name, value);
+        let output = backup.run(&["verify", "latest", "--level", "content"]).ok();
+        assert!(output.stdout_text().contains(&id), "{name}: {output:?}");
     }
-    place.run(&["snapshot", "save"]).ends_with(1).saying(" 127.0.0.1:1:");
+
+    backup.run(&["snapshot", "save"]).ends_with(1).saying(" 127.0.0.1:1:");
 }
 
-/// A directory that nobody can use is not a repository that is missing.
+/// A path that cannot be a directory gets a different error than a directory that does not exist.
 #[test]
-fn what_is_in_the_way_of_a_directory_is_said() {
-    let place = Backup::without_repository();
-    std::fs::write(place.path("file"), "").unwrap();
-    let long = place.path(&"a".repeat(300));
-    for path in [place.path("file"), place.path("file/below"), long] {
-        for verb in [&["snapshot", "list"][..], &["init", "--no-encryption"]] {
-            let words = [verb, &["--repository", &path]].concat();
-            place
-                .run(&words)
+fn invalid_repository_path_is_not_reported_as_missing() {
+    let backup = Backup::without_repository();
+    std::fs::write(backup.path("file"), "").unwrap();
+    let long_path = backup.path(&"a".repeat(300));
+
+    for path in [backup.path("file"), backup.path("file/below"), long_path] {
+        for command in [&["snapshot", "list"][..], &["init", "--no-encryption"]] {
+            let args = [command, &["--repository", &path]].concat();
+            backup
+                .run(&args)
                 .ends_with(1)
                 .saying(wording("storage.invalid-path"))
                 .saying(wording("storage.invalid-path-advice"));
         }
     }
-    let missing = place.path("missing");
-    let said = place.run(&["snapshot", "list", "--repository", &missing]).ends_with(10);
-    said.saying(wording("storage.no-directory"));
+
+    let missing = backup.path("missing");
+    let output = backup.run(&["snapshot", "list", "--repository", &missing]).ends_with(10);
+    output.saying(wording("storage.no-directory"));
 }
 
-/// The place with its variables as they were.
-fn place_like(place: &Backup, env: &[(&str, String)]) -> Backup {
-    let mut other = Backup::without_repository();
+/// Returns a new fixture for the same S3 repository, with unmodified environment variables.
+fn fixture_with_env(backup: &Backup, env: &[(&str, String)]) -> Backup {
+    let mut fixture = Backup::without_repository();
     for (name, value) in env {
-        other.set(name, value);
+        fixture.set(name, value);
     }
-    other.set("ETCDR_REPOSITORY", &format!("s3://{}/etcd", etcdr_tests::s3::BUCKET));
-    let _ = place;
-    other
+    fixture.set("ETCDR_REPOSITORY", &format!("s3://{}/etcd", etcdr_tests::s3::BUCKET));
+    let _ = backup;
+    fixture
 }

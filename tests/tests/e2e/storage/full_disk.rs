@@ -1,4 +1,4 @@
-//! A disk that is full, on a small file system of its own.
+//! Commands on a full disk, simulated by a small dedicated file system.
 //!
 //! The file system is mounted in a user and mount namespace.
 
@@ -11,25 +11,27 @@ use etcdr_tests::wording::wording;
 
 use crate::{in_namespace, place_with_snapshot};
 
-/// Runs a shell script with a file system of so many bytes mounted at `small/`; `$1` is the binary.
-fn on_small_disk(place: &Backup, size: &str, script: &str) -> Option<Said> {
-    std::fs::create_dir_all(place.path("small")).unwrap();
+/// Runs a shell script with a file system of `size` mounted at `small/`. `$1` is the etcdr binary.
+/// Returns `None` if namespaces are unavailable.
+fn on_small_disk(backup: &Backup, size: &str, script: &str) -> Option<Said> {
+    std::fs::create_dir_all(backup.path("small")).unwrap();
     let script = format!("mount -t tmpfs -o size={size} none small || exit 99\n{script}");
-    in_namespace(place, &script)
+    in_namespace(backup, &script)
 }
 
 #[test]
 fn a_repository_on_a_full_disk_gets_no_manifest() {
-    let place = Backup::without_repository();
+    let backup = Backup::without_repository();
     let bulk = etcdr_tests::workload::Rng(31).bytes(4 << 20);
-    std::fs::write(place.path("filler"), bulk).unwrap();
+    std::fs::write(backup.path("filler"), bulk).unwrap();
     let file = Source::of(versions::newest()).file.display().to_string();
-    let recipient = place.recipient();
-    for filled in ["4064", "4080", "4092"] {
+    let recipient = backup.recipient();
+
+    for filler_kib in ["4064", "4080", "4092"] {
         let script = format!(
             "export ETCDR_REPOSITORY=file://$PWD/small/repository
              \"$1\" init --recipient {recipient} >&2 || exit 98
-             head -c {filled}k filler > small/filler 2>/dev/null
+             head -c {filler_kib}k filler > small/filler 2>/dev/null
              \"$1\" snapshot import {file}; code=$?
              find small -type f -name '*.json' -path '*manifests*'
              find small -type f -path '*images*'
@@ -37,21 +39,23 @@ fn a_repository_on_a_full_disk_gets_no_manifest() {
              \"$1\" snapshot import {file} >/dev/null || exit 97
              exit $code"
         );
-        let Some(said) = on_small_disk(&place, "4m", &script) else { return };
-        let said = said.ends_with(1);
-        assert!(said.stderr.to_lowercase().contains("space"), "{}", said.stderr);
-        assert_eq!(said.stdout_text().trim(), "", "left behind on the full disk");
+
+        let Some(output) = on_small_disk(&backup, "4m", &script) else { return };
+        let output = output.ends_with(1);
+        assert!(output.stderr.to_lowercase().contains("space"), "{}", output.stderr);
+        assert_eq!(output.stdout_text().trim(), "", "left behind on the full disk");
     }
 }
 
-/// Nothing can be written, not a byte: what goes must be written down all the same.
+/// The disk has no free byte, yet each deletion must still be recorded in the deletion log.
 #[test]
 fn on_a_full_disk_snapshots_can_be_deleted_and_pruned() {
-    let place = Backup::without_repository();
+    let backup = Backup::without_repository();
     let bulk = etcdr_tests::workload::Rng(32).bytes(8 << 20);
-    std::fs::write(place.path("filler"), bulk).unwrap();
+    std::fs::write(backup.path("filler"), bulk).unwrap();
     let file = Source::of(versions::newest()).file.display().to_string();
-    let recipient = place.recipient();
+    let recipient = backup.recipient();
+
     for command in ["prune --keep-last 1 --grace 0", "snapshot delete --yes --force \"$old\""] {
         let script = format!(
             "export ETCDR_REPOSITORY=file://$PWD/small/repository
@@ -65,37 +69,38 @@ fn on_a_full_disk_snapshots_can_be_deleted_and_pruned() {
              find small -type f -name '*.json' -path '*manifests*' | wc -l
              exit $code"
         );
-        let Some(said) = on_small_disk(&place, "8m", &script) else { return };
-        let left = said.ok().stdout_text();
-        assert_eq!(left.trim(), "1", "{command}");
+
+        let Some(output) = on_small_disk(&backup, "8m", &script) else { return };
+        let manifest_count = output.ok().stdout_text();
+        assert_eq!(manifest_count.trim(), "1", "{command}");
     }
 }
 
 #[test]
-fn a_restore_looks_for_room_before_it_writes() {
-    let (place, _) = place_with_snapshot(versions::newest());
+fn restore_checks_free_space_before_writing() {
+    let (backup, _) = place_with_snapshot(versions::newest());
     let script = "\"$1\" restore latest --name m0 --data-dir small/m0 \
          --initial-cluster m0=http://127.0.0.1:1
          code=$?; find small -mindepth 1; exit $code";
-    let Some(said) = on_small_disk(&place, "1m", script) else { return };
-    let said = said.ends_with(1).saying(wording("restore.free-space"));
-    assert_eq!(said.stdout_text().trim(), "", "left behind");
+    let Some(output) = on_small_disk(&backup, "1m", script) else { return };
+    let output = output.ends_with(1).saying(wording("restore.free-space"));
+    assert_eq!(output.stdout_text().trim(), "", "left behind");
 }
 
 #[test]
 fn an_export_to_a_full_disk_leaves_no_file() {
-    let (place, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = place_with_snapshot(versions::newest());
     let script =
         "\"$1\" snapshot export latest small/out.db; code=$?; find small -mindepth 1; exit $code";
-    let Some(said) = on_small_disk(&place, "200k", script) else { return };
-    let said = said.ends_with(1).saying("space");
-    assert_eq!(said.stdout_text().trim(), "", "left behind");
+    let Some(output) = on_small_disk(&backup, "200k", script) else { return };
+    let output = output.ends_with(1).saying("space");
+    assert_eq!(output.stdout_text().trim(), "", "left behind");
 }
 
-/// A volume of 100 MB, as small charts have it: etcd starts on what was restored, and writes.
+/// Small Helm charts use a 100 MB volume. etcd must start on the restored data and accept writes.
 #[test]
-fn a_small_volume_has_room_for_a_small_database() {
-    let place = Backup::without_repository();
+fn small_database_is_restored_and_runs_on_100_mb_volume() {
+    let backup = Backup::without_repository();
     let file = Source::of(versions::newest()).file.display().to_string();
     let [peer, client] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
     let script = format!(
@@ -112,18 +117,18 @@ fn a_small_volume_has_room_for_a_small_database() {
          cat etcd.log; exit 97",
         versions::newest().dir.display()
     );
-    let Some(said) = on_small_disk(&place, "100000000", &script) else { return };
-    said.ok();
+
+    let Some(output) = on_small_disk(&backup, "100000000", &script) else { return };
+    output.ok();
 }
 
-/// A rebuild needs the database's room twice, and says so before it writes.
+/// A rebuild needs twice the database's size in free space, and checks this before it writes.
 #[test]
-fn a_rebuild_looks_for_twice_the_room() {
-    let (place, _) = place_with_snapshot(versions::newest());
-    let database = Source::of(versions::newest()).bytes().len() as u64;
-    // Enough for the database, the log of 64 MB and what etcd adds to it, and not for the database
-    // again.
-    let size = ((72 << 20) + database / 4 * 7).to_string();
+fn rebuild_requires_free_space_for_two_databases() {
+    let (backup, _) = place_with_snapshot(versions::newest());
+    let database_bytes = Source::of(versions::newest()).bytes().len() as u64;
+    // Enough for the database, the 64 MB WAL and etcd's additions, but not for a second database.
+    let size = ((72 << 20) + database_bytes / 4 * 7).to_string();
     let script = "restore() {
             \"$@\" restore latest --name m0 --initial-cluster m0=http://127.0.0.1:1 \
             --rebuild --data-dir small/m0
@@ -132,7 +137,8 @@ fn a_rebuild_looks_for_twice_the_room() {
         \"$1\" restore latest --name m0 --initial-cluster m0=http://127.0.0.1:1 \
         --data-dir small/m0 >/dev/null
         exit $code";
-    let Some(said) = on_small_disk(&place, &size, script) else { return };
-    let said = said.ends_with(1).saying(wording("restore.free-space"));
-    assert_eq!(said.stdout_text().trim(), "", "left behind");
+
+    let Some(output) = on_small_disk(&backup, &size, script) else { return };
+    let output = output.ends_with(1).saying(wording("restore.free-space"));
+    assert_eq!(output.stdout_text().trim(), "", "left behind");
 }

@@ -11,19 +11,20 @@ use etcdr_tests::s3::S3;
 
 use crate::one_member_cluster;
 
+/// Returns a fixture whose commands find no system CA certificates.
 fn without_system_certificates() -> Backup {
-    let mut place = Backup::without_repository();
-    std::fs::create_dir(place.path("no-certificates")).unwrap();
-    place.set("SSL_CERT_DIR", &place.path("no-certificates"));
-    place.set("SSL_CERT_FILE", "/dev/null");
-    place
+    let mut backup = Backup::without_repository();
+    std::fs::create_dir(backup.path("no-certificates")).unwrap();
+    backup.set("SSL_CERT_DIR", &backup.path("no-certificates"));
+    backup.set("SSL_CERT_FILE", "/dev/null");
+    backup
 }
 
 #[test]
 fn only_https_needs_a_ca() {
     let certs = Certs::new();
     let ca = certs.ca.display().to_string();
-    // The server's certificate, more flags, and the exit code.
+    // The server's certificate, extra flags, and the expected exit code.
     let cases: [(_, &[&str], _); 3] = [
         (None, &[], 0),
         (Some(&certs.server), &["--store-cacert", &ca], 0),
@@ -31,19 +32,19 @@ fn only_https_needs_a_ca() {
     ];
     for (certificate, flags, exit_code) in cases {
         let s3 = S3::start_with(Arc::new(|_, _| None), certificate);
-        let mut place = without_system_certificates();
-        place.set("ETCDR_REPOSITORY", &s3.url());
+        let mut backup = without_system_certificates();
+        backup.set("ETCDR_REPOSITORY", &s3.url());
         for (name, value) in s3.env(&s3.address) {
-            place.set(name, &value);
+            backup.set(name, &value);
         }
 
-        let recipient = place.recipient();
-        place.run(&[&["init", "--recipient", &recipient], flags].concat()).ends_with(exit_code);
+        let recipient = backup.recipient();
+        backup.run(&[&["init", "--recipient", &recipient], flags].concat()).ends_with(exit_code);
         assert_eq!(s3.objects().is_empty(), exit_code != 0, "{flags:?}");
     }
 }
 
-/// Starts a server that responds with 404, and reports each request.
+/// Starts a server that responds with 404. Returns its URL and a channel that signals requests.
 fn start_http_server() -> (String, mpsc::Receiver<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -66,15 +67,15 @@ fn azure_and_google_cloud_storage_need_no_ca_over_http() {
     ];
     for (repository, endpoint, token) in cases {
         let (url, requests) = start_http_server();
-        let mut place = without_system_certificates();
-        place.set(endpoint, &url);
+        let mut backup = without_system_certificates();
+        backup.set(endpoint, &url);
         // With a token and without signatures, no metadata service is contacted.
-        place.set(token, "test-token");
-        place.set("AZURE_SKIP_SIGNATURE", "true");
-        place.set("GOOGLE_SKIP_SIGNATURE", "true");
-        place.set("AZURE_STORAGE_ACCOUNT_NAME", "account");
+        backup.set(token, "test-token");
+        backup.set("AZURE_SKIP_SIGNATURE", "true");
+        backup.set("GOOGLE_SKIP_SIGNATURE", "true");
+        backup.set("AZURE_STORAGE_ACCOUNT_NAME", "account");
 
-        let output = place.run(&["snapshot", "list", "--repository", repository]);
+        let output = backup.run(&["snapshot", "list", "--repository", repository]);
         assert!(requests.try_recv().is_ok(), "{repository}: {output:?}");
     }
 }
@@ -82,17 +83,17 @@ fn azure_and_google_cloud_storage_need_no_ca_over_http() {
 #[test]
 fn a_heartbeat_needs_no_ca_over_http() {
     let (url, requests) = start_http_server();
-    let mut place = without_system_certificates();
-    place.run(&["init", "--recipient", &place.recipient()]).ok();
-    let cluster = one_member_cluster(&mut place);
+    let mut backup = without_system_certificates();
+    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+    let cluster = one_member_cluster(&mut backup);
     let config = serde_json::json!({
         "etcd": {"endpoint": cluster.endpoint()},
-        "repository": {"url": place.repository, "recipients": [place.recipient()]},
+        "repository": {"url": backup.repository, "recipients": [backup.recipient()]},
         "watch": {"heartbeat_url": url},
         "agent": {"http": "", "admin": {"listen": ""}},
     });
-    std::fs::write(place.path("agent.yaml"), config.to_string()).unwrap();
+    std::fs::write(backup.path("agent.yaml"), config.to_string()).unwrap();
 
-    let agent = place.spawn(&["agent", "--config", &place.path("agent.yaml")]);
+    let agent = backup.spawn(&["agent", "--config", &backup.path("agent.yaml")]);
     assert!(requests.recv_timeout(Duration::from_secs(90)).is_ok(), "{}", agent.log());
 }

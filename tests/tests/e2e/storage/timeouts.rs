@@ -1,5 +1,5 @@
-//! A store that hangs is not one that refuses: what waits says so, and ends in bounded time; what
-//! stumbles for some seconds costs nothing.
+//! Storage that hangs or is briefly unavailable. A waiting command reports the wait and eventually
+//! times out, and an outage of a few seconds causes no failure.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,56 +14,64 @@ use etcdr_tests::wording::{wording, wording_with};
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_list_of_a_store_that_hangs_says_so_and_ends() {
+fn list_on_hanging_storage_reports_wait_and_times_out() {
     let s3 = S3::start();
-    let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-    let config = place.path("etcdr.yaml");
+    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let config = backup.path("etcdr.yaml");
     let text =
         format!("repository: {{url: \"{}\", request_timeout: 4s, retry_for: 14s}}\n", s3.url());
     std::fs::write(&config, text).unwrap();
-    place.set("ETCDR_CONFIG", &config);
-    place.run(&["snapshot", "list"]).ok();
+    backup.set("ETCDR_CONFIG", &config);
+    backup.run(&["snapshot", "list"]).ok();
+
     s3.quirks.is_frozen.store(true, Ordering::Relaxed);
-    let began = Instant::now();
-    let said = place.run(&["snapshot", "list"]).ends_with(1);
-    let took = began.elapsed();
-    let said = said
+    let started = Instant::now();
+    let output = backup.run(&["snapshot", "list"]).ends_with(1);
+    let elapsed = started.elapsed();
+
+    let output = output
         .saying(&wording_with("storage.waiting-for", &[&10]))
         .saying(wording("storage.no-response"));
-    assert!(said.stderr.contains("next:"), "{}", said.stderr);
-    assert!(took < Duration::from_secs(40), "{took:?}");
+    assert!(output.stderr.contains("next:"), "{}", output.stderr);
+    assert!(elapsed < Duration::from_secs(40), "{elapsed:?}");
 }
 
-/// A pipe without a writer takes whoever opens it as long as a file server that is gone.
+/// Opening a named pipe without a writer blocks, like opening a file on an unreachable server.
 #[test]
 #[ignore = "extended: slow"]
-fn a_file_server_that_hangs_is_waited_for_like_any_store() {
-    let mut place = Backup::new();
-    let config = place.path("etcdr.yaml");
+fn hanging_file_system_times_out_like_object_storage() {
+    let mut backup = Backup::new();
+    let config = backup.path("etcdr.yaml");
     let text = format!(
         "repository: {{url: \"{}\", request_timeout: 12s, retry_for: 14s}}\n",
-        place.repository
+        backup.repository
     );
     std::fs::write(&config, text).unwrap();
-    place.set("ETCDR_CONFIG", &config);
-    let info = place.object("etcdr.json");
-    std::fs::remove_file(&info).unwrap();
-    let made =
-        etcdr_tests::process::finish(etcdr_tests::process::command("mkfifo").arg(&info), &[]);
-    assert_eq!(made.code, 0, "{made:?}");
-    let began = Instant::now();
-    let said = place.run(&["snapshot", "list"]).ends_with(1);
-    said.saying(&wording_with("storage.waiting-for", &[&10]))
+    backup.set("ETCDR_CONFIG", &config);
+
+    let repository_info = backup.object("etcdr.json");
+    std::fs::remove_file(&repository_info).unwrap();
+    let mkfifo = etcdr_tests::process::finish(
+        etcdr_tests::process::command("mkfifo").arg(&repository_info),
+        &[],
+    );
+    assert_eq!(mkfifo.code, 0, "{mkfifo:?}");
+
+    let started = Instant::now();
+    let output = backup.run(&["snapshot", "list"]).ends_with(1);
+    output
+        .saying(&wording_with("storage.waiting-for", &[&10]))
         .saying(wording("storage.no-response"));
-    assert!(began.elapsed() < Duration::from_secs(40), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(40), "{:?}", started.elapsed());
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_store_that_stumbles_for_ten_seconds_costs_no_snapshot() {
+fn import_survives_ten_second_storage_outage() {
     let s3 = S3::start();
-    let place = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
     let source = Source::of(versions::newest());
+
     s3.quirks.refuse(Some(Refusal {
         method: None,
         part: "",
@@ -72,13 +80,14 @@ fn a_store_that_stumbles_for_ten_seconds_costs_no_snapshot() {
         more: "",
     }));
     let quirks = Arc::clone(&s3.quirks);
-    let healed = std::thread::spawn(move || {
+    let recovery_thread = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_secs(11));
         quirks.refuse(None);
     });
-    let said = place.run(&["snapshot", "import", &source.file.display().to_string()]).ok();
-    healed.join().unwrap();
-    assert!(said.stderr.contains(wording("storage.waiting")), "{}", said.stderr);
-    assert!(said.stderr.contains(wording("storage.responding-again")), "{}", said.stderr);
-    assert_eq!(place.ids().len(), 1);
+
+    let output = backup.run(&["snapshot", "import", &source.file.display().to_string()]).ok();
+    recovery_thread.join().unwrap();
+    assert!(output.stderr.contains(wording("storage.waiting")), "{}", output.stderr);
+    assert!(output.stderr.contains(wording("storage.responding-again")), "{}", output.stderr);
+    assert_eq!(backup.ids().len(), 1);
 }

@@ -1,5 +1,7 @@
-//! The preflight against a live etcd, the watch after the writes, and the receipt. The rules have
-//! unit tests, and `tests/kube/undelete-safety` runs them against real controllers.
+//! The safeguards of `undelete`: preflight checks, the watch after the writes, and the receipt.
+//!
+//! The preflight rules have unit tests, and `tests/kube/undelete-safety` runs them against real
+//! controllers.
 
 use std::fs;
 
@@ -10,10 +12,10 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use super::{YES, put, run_as_printed, value, verdict};
+use super::{APPLY_FLAGS, get_value, put, report_entry, run_as_printed};
 use crate::one_member_cluster;
 
-/// Stores an object whose UID is its path, unless `fields` has another.
+/// Stores an object at `/registry/<path>`. Its UID is `path`, unless `fields` sets one.
 pub(super) fn put_object(cluster: &Cluster, path: &str, mut fields: Value) {
     if fields["metadata"]["uid"].is_null() {
         fields["metadata"]["uid"] = path.into();
@@ -21,13 +23,15 @@ pub(super) fn put_object(cluster: &Cluster, path: &str, mut fields: Value) {
     put(cluster, &format!("/registry/{path}"), &fields.to_string());
 }
 
+/// Returns an object whose owner is the object at `path`.
 fn owned_by(api_version: &str, kind: &str, path: &str) -> Value {
     let name = path.rsplit('/').next();
     let owner = json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": path});
     json!({"metadata": {"ownerReferences": [owner]}})
 }
 
-fn definition(version: &str) -> Value {
+/// Returns a CustomResourceDefinition for `mice.a.io` that has a single version.
+fn crd_with_version(version: &str) -> Value {
     let names = json!({"plural": "mice", "kind": "Mouse"});
     json!({"spec": {"group": "a.io", "names": names, "versions": [{"name": version}]}})
 }
@@ -40,17 +44,17 @@ const CRD: &str = "apiextensions.k8s.io/customresourcedefinitions/mice.a.io";
 
 #[test]
 fn harmful_writes_are_blocked_and_the_rest_is_restored() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
     let address = json!({"spec": {"clusterIP": "10.96.0.5"}});
     let mut claim = owned_by("apps/v1", "StatefulSet", "statefulsets/shop/db");
     claim["spec"] = json!({"volumeName": "disk"});
-    let holder =
+    let claim_ref =
         json!({"namespace": "shop", "name": "data", "uid": "persistentvolumeclaims/shop/data"});
     let volume = json!({"status": {"phase": "Bound"},
-        "spec": {"claimRef": holder, "persistentVolumeReclaimPolicy": "Delete"}});
+        "spec": {"claimRef": claim_ref, "persistentVolumeReclaimPolicy": "Delete"}});
 
-    // The path, the fields, and the verdict.
+    // Each object's path, its fields, and the expected verdict.
     let objects = [
         ("services/specs/shop/web", address.clone(), "blocked"),
         ("a.io/mice/shop/old", json!({"apiVersion": "a.io/v1"}), "blocked"),
@@ -64,12 +68,12 @@ fn harmful_writes_are_blocked_and_the_rest_is_restored() {
         ("persistentvolumeclaims/shop/data", claim, "create"),
         ("persistentvolumes/disk", volume, "create"),
     ];
-    put_object(&cluster, CRD, definition("v1"));
+    put_object(&cluster, CRD, crd_with_version("v1"));
     objects.iter().for_each(|(path, fields, _)| put_object(&cluster, path, fields.clone()));
-    place.save();
+    backup.save();
 
     cluster.ctl(&["del", "/registry/", "--prefix"]);
-    let mut current = definition("v2");
+    let mut current = crd_with_version("v2");
     current["status"] = json!({"storedVersions": ["v2"]});
     put_object(&cluster, CRD, current);
     put_object(&cluster, "a.io/mice/shop/new", json!({}));
@@ -77,39 +81,40 @@ fn harmful_writes_are_blocked_and_the_rest_is_restored() {
     put_object(&cluster, "deployments/shop/recreated", json!({"metadata": {"uid": "new"}}));
     put_object(&cluster, "replicasets/shop/r", owned_by("apps/v1", "Deployment", "new"));
 
-    let words = ["undelete", "latest", "/registry/", "--prefix", "--replace", "-o", "json"];
+    let args = ["undelete", "latest", "/registry/", "--prefix", "--replace", "-o", "json"];
     let before = cluster.revision();
-    let report = place.run(&[&words[..], &YES].concat()).ends_with(3).json();
+    let report = backup.run(&[&args[..], &APPLY_FLAGS].concat()).ends_with(3).json();
     assert_valid(&report);
     for (path, _, expected) in objects {
         let name = path.rsplit('/').next().unwrap();
-        assert_eq!(verdict(&report, name)["verdict"], expected, "{path}: {report}");
+        assert_eq!(report_entry(&report, name)["verdict"], expected, "{path}: {report}");
         let is_written = mod_revision(&cluster, path).as_i64() > Some(before);
         assert_eq!(is_written, expected == "create", "{path}");
     }
 
-    let together = mod_revision(&cluster, "persistentvolumes/disk");
-    assert_eq!(mod_revision(&cluster, "persistentvolumeclaims/shop/data"), together);
-    assert_eq!(mod_revision(&cluster, "statefulsets/shop/db"), together);
+    let txn_revision = mod_revision(&cluster, "persistentvolumes/disk");
+    assert_eq!(mod_revision(&cluster, "persistentvolumeclaims/shop/data"), txn_revision);
+    assert_eq!(mod_revision(&cluster, "statefulsets/shop/db"), txn_revision);
     let first_undo = report["undo_commands"][0].as_str().unwrap();
     assert!(first_undo.contains("patch persistentvolumes disk"), "{first_undo}");
 }
 
 #[test]
 fn objects_that_do_not_persist_and_missing_names_are_reported() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
     let path = |name| format!("configmaps/shop/{name}");
     for name in ["stays", "deleted", "recreated", "marked"] {
         put_object(&cluster, &path(name), json!({}));
     }
-    place.save();
+    backup.save();
     cluster.ctl(&["del", "/registry/", "--prefix"]);
 
-    let restored = cluster.revision() + 4;
-    let words = ["undelete", "latest", "cm", "-n", "shop", "--yes", "--watch=5s", "--receipt=r"];
-    let mut running = place.spawn(&words);
-    until("the writes", || cluster.revision() == restored, String::new);
+    let final_revision = cluster.revision() + 4;
+    let args = ["undelete", "latest", "cm", "-n", "shop", "--yes", "--watch=5s", "--receipt=r"];
+    let mut running = backup.spawn(&args);
+    until("the writes", || cluster.revision() == final_revision, String::new);
+
     let marked = json!({"metadata": {"deletionTimestamp": "t"}});
     let script = format!(
         "\ndel /registry/{}\ndel /registry/{}\nput /registry/{} {:?}\n\n\n",
@@ -122,130 +127,130 @@ fn objects_that_do_not_persist_and_missing_names_are_reported() {
     put_object(&cluster, &path("recreated"), json!({}));
 
     assert_eq!(running.wait(), 3, "{}", running.log());
-    let receipt: Value = serde_json::from_slice(&fs::read(place.path("r")).unwrap()).unwrap();
+    let receipt: Value = serde_json::from_slice(&fs::read(backup.path("r")).unwrap()).unwrap();
     assert_eq!(receipt["back"], 1, "{receipt}");
-    assert_eq!(verdict(&receipt, "stays")["result"], "confirmed");
+    assert_eq!(report_entry(&receipt, "stays")["result"], "confirmed");
     for name in ["deleted", "recreated", "marked"] {
-        assert_eq!(verdict(&receipt, name)["result"], "deleted_again", "{name}");
+        assert_eq!(report_entry(&receipt, name)["result"], "deleted_again", "{name}");
     }
 
-    let words = ["undelete", "latest", "cm/deleted", "cm/typo", "-n", "shop", "-o", "json"];
-    let report = place.run(&[&words[..], &YES].concat()).ends_with(3).json();
+    let args = ["undelete", "latest", "cm/deleted", "cm/typo", "-n", "shop", "-o", "json"];
+    let report = backup.run(&[&args[..], &APPLY_FLAGS].concat()).ends_with(3).json();
     assert_eq!((&report["back"], &report["not_found"]), (&json!(1), &json!(["cm/typo -n shop"])));
 }
 
 #[test]
-fn the_target_is_compared_with_the_source() {
-    let mut place = Backup::new();
-    let source = one_member_cluster(&mut place);
+fn preview_reports_how_target_cluster_relates_to_source() {
+    let mut backup = Backup::new();
+    let source = one_member_cluster(&mut backup);
     put(&source, "/a", "1");
     put(&source, "/b", "2");
-    place.save();
+    backup.save();
     source.ctl(&["del", "/b"]);
-    let other = Cluster::new(versions::newest(), 1, &place.dir().join("other"));
+    let other = Cluster::new(versions::newest(), 1, &backup.dir().join("other"));
 
     let preview = |cluster: &Cluster, code, relation: &str| {
-        let words = ["undelete", "latest", "/b", "-o", "json", "--endpoints", cluster.endpoint()];
-        let target = place.run(&words).ends_with(code).json()["target"].clone();
+        let args = ["undelete", "latest", "/b", "-o", "json", "--endpoints", cluster.endpoint()];
+        let target = backup.run(&args).ends_with(code).json()["target"].clone();
         assert_eq!(target["endpoint"], cluster.endpoint());
         assert_eq!(target["relation"], relation);
     };
     preview(&source, 0, "source");
     preview(&other, 3, "other");
-    // A restore has the same keys at the same revisions.
+    // A restored cluster has the same keys at the same revisions as its source.
     put(&other, "/a", "1");
     preview(&other, 0, "same_data");
 
-    let report = place.json(&["undelete", "latest", "/b", "--yes"]);
+    let report = backup.json(&["undelete", "latest", "/b", "--yes"]);
     let receipt = report["receipt"].as_str().unwrap();
-    let words = ["undelete", "--undo", receipt, "--yes", "--endpoints", other.endpoint()];
-    place.run(&words).ends_with(2).saying(wording("undelete.other-cluster"));
+    let args = ["undelete", "--undo", receipt, "--yes", "--endpoints", other.endpoint()];
+    backup.run(&args).ends_with(2).saying(wording("undelete.other-cluster"));
 }
 
 #[test]
-fn the_undo_restores_any_value_and_names_what_it_cannot() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
+fn undo_restores_any_value_and_reports_keys_it_cannot_revert() {
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
     let keys = ["/binary", "/changed", "/empty", "/leased"];
     keys.iter().for_each(|key| put(&cluster, key, "old-secret"));
-    place.save();
+    backup.save();
 
     let lease = format!("{:x}", cluster.ask(&["lease", "grant", "600"])["ID"].as_i64().unwrap());
     cluster.ctl_with(&["put", "/binary"], b"\0\xff\n\n");
     put(&cluster, "/changed", "new-secret");
     put(&cluster, "/empty", "");
     cluster.ctl(&["put", "/leased", "new-secret", "--lease", &lease]);
-    let state = |key| {
+    let value_and_lease = |key| {
         let stored = cluster.ask(&["get", key])["kvs"][0].clone();
         (stored["value"].clone(), stored["lease"].clone())
     };
-    let before = keys.map(state);
+    let before = keys.map(value_and_lease);
 
-    let words = ["undelete", "latest", "/", "--prefix", "--replace", "--yes"];
+    let args = ["undelete", "latest", "/", "--prefix", "--replace", "--yes"];
     let revision = cluster.revision();
-    place.run(&[&words[..], &["--receipt", "keys/identity.txt/r"]].concat()).ends_with(1);
-    place.run(&[&words[..], &["--receipt", "keys/identity.txt"]].concat()).ends_with(1);
+    backup.run(&[&args[..], &["--receipt", "keys/identity.txt/r"]].concat()).ends_with(1);
+    backup.run(&[&args[..], &["--receipt", "keys/identity.txt"]].concat()).ends_with(1);
     assert_eq!(cluster.revision(), revision, "nothing is written without a receipt");
 
-    let report = place.json(&words);
+    let report = backup.json(&args);
     let receipt = fs::read_to_string(report["receipt"].as_str().unwrap()).unwrap();
     assert!(!receipt.contains("-secret") && !receipt.contains("LXNlY3JldA"), "{receipt}");
     put(&cluster, "/changed", "newer");
     run_as_printed(&report["undo_commands"][0]).ends_with(3);
-    assert_eq!(value(&cluster, "/changed"), "newer");
+    assert_eq!(get_value(&cluster, "/changed"), "newer");
     for index in [0, 2, 3] {
-        assert_eq!(state(keys[index]), before[index], "{}", keys[index]);
+        assert_eq!(value_and_lease(keys[index]), before[index], "{}", keys[index]);
     }
 
-    let report = place.json(&words);
+    let report = backup.json(&args);
     put(&cluster, "/later", "1");
     cluster.ctl(&["compact", &cluster.revision().to_string()]);
     let undone = run_as_printed(&report["undo_commands"][0]).ends_with(3).stdout_text();
     assert!(undone.contains(&wording_with("undelete.undo-result", &[&0, &0, &4])), "{undone}");
-    assert_eq!(value(&cluster, "/binary"), "old-secret");
+    assert_eq!(get_value(&cluster, "/binary"), "old-secret");
 }
 
 #[test]
 fn a_killed_run_can_be_undone() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
     put_object(&cluster, "configmaps/shop/a", json!({"data": "old"}));
-    place.save();
+    backup.save();
     put_object(&cluster, "configmaps/shop/a", json!({"data": "new"}));
     let key = "/registry/configmaps/shop/a";
 
-    // The watch keeps the process from storing its results.
+    // The long watch keeps the process from recording its results before it is killed.
     let mut running =
-        place.spawn(&["undelete", key, "--replace", "--yes", "--watch=10m", "--receipt=r"]);
-    until("the write", || value(&cluster, key).contains("old"), String::new);
+        backup.spawn(&["undelete", key, "--replace", "--yes", "--watch=10m", "--receipt=r"]);
+    until("the write", || get_value(&cluster, key).contains("old"), String::new);
     running.kill();
 
-    let receipt: Value = serde_json::from_slice(&fs::read(place.path("r")).unwrap()).unwrap();
+    let receipt: Value = serde_json::from_slice(&fs::read(backup.path("r")).unwrap()).unwrap();
     assert_eq!(receipt["in_progress"], true);
     run_as_printed(&receipt["undo_commands"][0]).ok();
-    assert!(value(&cluster, key).contains("new"));
+    assert!(get_value(&cluster, key).contains("new"));
 }
 
 #[test]
 fn the_undo_of_a_killed_run_reverts_only_its_own_writes() {
-    let mut place = Backup::new();
-    let cluster = one_member_cluster(&mut place);
-    // kubectl cannot be given these object names, so `--undo` deletes the objects.
+    let mut backup = Backup::new();
+    let cluster = one_member_cluster(&mut backup);
+    // These object names cannot be passed to kubectl, so `--undo` deletes the objects itself.
     let paths = ["clusterroles/own@x", "clusterroles/other@x"];
     let objects = paths.map(|path| format!("/registry/{path}"));
     let keys = ["/own", "/other", &objects[0], &objects[1]];
     keys[..2].iter().for_each(|key| put(&cluster, key, "saved"));
     paths.iter().for_each(|path| put_object(&cluster, path, json!({"data": "saved"})));
-    place.save();
+    backup.save();
     cluster.ctl(&["del", "/", "--prefix"]);
 
-    let words = ["undelete", "latest", "/", "--prefix", "--yes", "--watch=10m", "--receipt=r"];
-    let mut running = place.spawn(&words);
-    let are_written = || keys.iter().all(|key| value(&cluster, key).contains("saved"));
+    let args = ["undelete", "latest", "/", "--prefix", "--yes", "--watch=10m", "--receipt=r"];
+    let mut running = backup.spawn(&args);
+    let are_written = || keys.iter().all(|key| get_value(&cluster, key).contains("saved"));
     until("the writes", are_written, String::new);
     running.kill();
 
-    // To the undo, this looks as if the run had been killed before it wrote these two keys.
+    // For the undo, this is the same as a run that was killed before it wrote these two keys.
     for key in [keys[1], keys[3]] {
         cluster.ctl(&["del", key]);
         put(&cluster, key, "foreign");
@@ -253,7 +258,7 @@ fn the_undo_of_a_killed_run_reverts_only_its_own_writes() {
     // A controller updates both objects.
     keys[2..].iter().for_each(|key| put(&cluster, key, "updated"));
 
-    let receipt: Value = serde_json::from_slice(&fs::read(place.path("r")).unwrap()).unwrap();
+    let receipt: Value = serde_json::from_slice(&fs::read(backup.path("r")).unwrap()).unwrap();
     run_as_printed(&receipt["undo_commands"][0]).ends_with(3);
-    assert_eq!(keys.map(|key| value(&cluster, key)), ["", "foreign", "", "updated"]);
+    assert_eq!(keys.map(|key| get_value(&cluster, key)), ["", "foreign", "", "updated"]);
 }

@@ -1,4 +1,4 @@
-//! `--to -` piped into `--from -`, as through `kubectl exec -i`.
+//! `undelete --to -` piped into `undelete --from -`, as it would be through `kubectl exec -i`.
 
 use std::fs::{self, File};
 
@@ -7,13 +7,13 @@ use etcdr_tests::process::finish;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
-use super::{SHOP, YES, deleted_shop, object, put, value};
+use super::{APPLY_FLAGS, SHOP_KEYS, cluster_with_deleted_shop, get_value, object_json, put};
 
 #[test]
-fn a_pipe_is_verified_before_any_write_and_returns_the_receipt() {
+fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
     let mut laptop = Backup::new();
-    let cluster = deleted_shop(&mut laptop);
-    put(&cluster, SHOP[1], "edited");
+    let cluster = cluster_with_deleted_shop(&mut laptop);
+    put(&cluster, SHOP_KEYS[1], "edited");
     laptop.unset("ETCDCTL_ENDPOINTS");
     let mut pod = Backup::without_repository();
     pod.unset("ETCDR_IDENTITY");
@@ -29,23 +29,18 @@ fn a_pipe_is_verified_before_any_write_and_returns_the_receipt() {
     };
 
     let before = cluster.revision();
-    let mut changed = data.clone();
-    changed[data.len() - 50] ^= 1;
-    for input in [&data[..data.len() / 2], &data[..data.len() - 40], &changed] {
-        receive(&YES, input).ends_with(20);
+    let mut corrupt = data.clone();
+    corrupt[data.len() - 50] ^= 1;
+    for input in [&data[..data.len() / 2], &data[..data.len() - 40], &corrupt] {
+        receive(&APPLY_FLAGS, input).ends_with(20);
     }
-    receive(&YES, b"").ends_with(1).saying(wording("undelete.needs-stdin"));
-    let preview = receive(&[], &data).ok().stdout_text();
-    assert!(
-        preview
-            .lines()
-            .last()
-            .unwrap()
-            .starts_with(&wording_with("undelete.preview-result", &[&5])),
-        "{preview}"
-    );
+    receive(&APPLY_FLAGS, b"").ends_with(1).saying(wording("undelete.needs-stdin"));
 
-    // Unencrypted data neither goes to a file nor comes from one.
+    let preview = receive(&[], &data).ok().stdout_text();
+    let last_line = preview.lines().last().unwrap();
+    assert!(last_line.starts_with(&wording_with("undelete.preview-result", &[&5])), "{preview}");
+
+    // Unencrypted data is neither written to a file nor read from one.
     let file = laptop.path("plain");
     let written = laptop.command(&send).stdout(File::create(&file).unwrap()).output().unwrap();
     assert_eq!((written.status.code(), fs::read(&file).unwrap().len()), (Some(2), 0));
@@ -55,15 +50,18 @@ fn a_pipe_is_verified_before_any_write_and_returns_the_receipt() {
     assert_eq!(read.status.code(), Some(2));
     assert_eq!(cluster.revision(), before);
 
-    let applied = receive(&[YES[0], YES[1], "--receipt", "-"], &data)
+    let applied = receive(&[APPLY_FLAGS[0], APPLY_FLAGS[1], "--receipt", "-"], &data)
         .ok()
         .saying(&wording_with("undelete.result", &[&5, &5]));
-    assert_eq!(value(&cluster, SHOP[1]), object(SHOP[1], false));
+    assert_eq!(get_value(&cluster, SHOP_KEYS[1]), object_json(SHOP_KEYS[1], false));
     let text = applied.stdout_text();
     let receipts = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    assert_eq!(receipts.map(|it| it["in_progress"].clone()).collect::<Vec<_>>(), [true, false]);
+    assert_eq!(
+        receipts.map(|receipt| receipt["in_progress"].clone()).collect::<Vec<_>>(),
+        [true, false]
+    );
 
-    let cut = &applied.stdout[..applied.stdout.len() - 10];
-    finish(&mut pod.command(&["undelete", "--undo", "-", "--yes"]), cut).ok();
-    assert_eq!(value(&cluster, SHOP[1]), "edited");
+    let truncated = &applied.stdout[..applied.stdout.len() - 10];
+    finish(&mut pod.command(&["undelete", "--undo", "-", "--yes"]), truncated).ok();
+    assert_eq!(get_value(&cluster, SHOP_KEYS[1]), "edited");
 }
