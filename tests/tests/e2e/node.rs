@@ -531,6 +531,10 @@ fn operator_can_replace_a_member_and_remove_another() {
     };
     until("there are three voters again", is_replaced, || nodes[2].said());
 
+    let running_id = wait_for_member_id(&nodes[0]);
+    nodes[0].ask(&backup, &["replace", "--yes"]).ends_with(1).saying("etcdr node leave --yes");
+    assert!(voter_ids(version, &nodes[0]).contains(&running_id));
+
     let status = nodes[0].ask(&backup, &["status"]).ok();
     let healthy = format!("running: {}", wording("node.healthy"));
     assert!(status.stdout_text().contains(&healthy), "{status:?}");
