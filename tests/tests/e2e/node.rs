@@ -91,7 +91,7 @@ fn voter_ids(version: &EtcdVersion, node: &Node) -> Vec<u64> {
     voters.filter_map(|member| member["ID"].as_u64()).collect()
 }
 
-fn etcd_outlives_etcdr_and_the_next_one_takes_care_of_it(version: &EtcdVersion) {
+fn etcd_survives_the_supervisor_and_the_next_supervisor_adopts_it(version: &EtcdVersion) {
     let backup = Backup::new();
     let mut node = start_single_node(&backup, version);
     etcdctl(version, &node, &["put", "k", "v"]).ok();
@@ -119,10 +119,10 @@ fn etcd_outlives_etcdr_and_the_next_one_takes_care_of_it(version: &EtcdVersion) 
     assert!(!Path::new(&format!("/proc/{pid}")).exists(), "etcd ends with its node");
     assert_eq!(node.status()["phase"], "stopping");
 }
-test_each_version!(etcd_outlives_etcdr_and_the_next_one_takes_care_of_it);
+test_each_version!(etcd_survives_the_supervisor_and_the_next_supervisor_adopts_it);
 
 #[test]
-fn one_that_is_to_stop_with_etcdr_does() {
+fn etcd_stops_with_the_supervisor_if_configured() {
     let backup = Backup::new();
     let version = versions::newest();
     let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
@@ -191,7 +191,7 @@ fn agent_failures_do_not_affect_etcd() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_member_that_lost_its_data_comes_back_as_a_new_one() {
+fn member_that_lost_its_data_rejoins_as_a_new_member() {
     for version in versions::versions() {
         let backup = Backup::new();
         let mut nodes = start_three_nodes(&backup, version, "join");
@@ -246,7 +246,7 @@ fn simulate_other_member(node: &Node) {
 /// Checks the phase and the reason that the supervisor reports for each kind of damage.
 #[test]
 #[ignore = "extended: slow"]
-fn damage_is_told_from_what_could_not_be_looked_at() {
+fn data_loss_is_distinguished_from_an_unexpected_disk_or_member() {
     type Damage = fn(&Node);
     let backup = Backup::new();
     let version = versions::newest();
@@ -355,7 +355,7 @@ fn members_restart_before_the_cluster_version_is_decided() {
 /// Corrupts one byte of a leaf page, which would not prevent etcd from starting.
 #[test]
 #[ignore = "extended: slow"]
-fn every_page_is_checked_where_that_is_asked_for_and_there_is_time() {
+fn full_validation_checks_every_page_within_its_time_limit() {
     let backup = Backup::new();
     let version = versions::newest();
     let mut node = start_single_node(&backup, version);
@@ -437,7 +437,7 @@ fn inconsistent_record_is_reported_and_etcd_still_runs() {
 }
 
 #[test]
-fn an_etcd_that_ends_again_and_again_is_said_and_tried_ever_more_rarely() {
+fn crash_loop_is_reported_and_restarts_back_off() {
     let backup = Backup::new();
     let version = versions::newest();
     let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
@@ -453,7 +453,7 @@ fn an_etcd_that_ends_again_and_again_is_said_and_tried_ever_more_rarely() {
 }
 
 #[test]
-fn an_etcd_that_does_not_end_is_ended_after_the_grace() {
+fn unresponsive_etcd_is_killed_after_the_grace_period() {
     let backup = Backup::new();
     let version = versions::newest();
     let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
@@ -492,7 +492,7 @@ fn empty_cluster_is_not_bootstrapped_if_snapshots_exist() {
 
 #[test]
 #[ignore = "extended: needs several etcd versions"]
-fn an_etcd_that_does_not_fit_the_data_is_not_started() {
+fn etcd_version_that_is_incompatible_with_the_data_is_not_started() {
     let backup = Backup::new();
     let old_version = versions::oldest();
     let new_version = versions::newest();

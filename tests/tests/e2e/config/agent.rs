@@ -33,17 +33,17 @@ fn schedule_cases() -> Vec<KeyCase> {
         (
             "schedules[].time_zone",
             AGENT,
-            CoveredBy("a_time_that_does_not_exist_ticks_once_after_the_gap"),
+            CoveredBy("skipped_local_time_ticks_once_after_the_gap"),
         ),
         (
             "schedules[].jitter",
             AGENT,
-            CoveredBy("agents_agree_on_splay_and_jitter_and_clusters_differ"),
+            CoveredBy("splay_and_jitter_are_deterministic_and_differ_between_clusters"),
         ),
         (
             "schedules[].splay",
             AGENT,
-            CoveredBy("agents_agree_on_splay_and_jitter_and_clusters_differ"),
+            CoveredBy("splay_and_jitter_are_deterministic_and_differ_between_clusters"),
         ),
         (
             "schedules[].on_start",
@@ -85,7 +85,7 @@ fn maintenance_cases() -> Vec<KeyCase> {
                 assert_eq!(status["quota"]["quota"].as_u64(), Some(3 << 30), "{status}");
             }),
         ),
-        ("maintenance.quota_warning", AGENT, CoveredBy("conditions_end_when_events_say_so")),
+        ("maintenance.quota_warning", AGENT, CoveredBy("events_raise_and_clear_conditions")),
         (
             "maintenance.defragment.cron",
             AGENT,
@@ -94,7 +94,7 @@ fn maintenance_cases() -> Vec<KeyCase> {
         (
             "maintenance.defragment.time_zone",
             AGENT,
-            CoveredBy("all_problems_of_a_file_are_told_with_their_keys"),
+            CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path"),
         ),
         (
             "maintenance.defragment.min_fragmentation",
@@ -126,7 +126,7 @@ fn maintenance_cases() -> Vec<KeyCase> {
         (
             "maintenance.compact.time_zone",
             AGENT,
-            CoveredBy("all_problems_of_a_file_are_told_with_their_keys"),
+            CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path"),
         ),
     ]
 }
@@ -164,9 +164,9 @@ fn agent_cases() -> Vec<KeyCase> {
         (
             "agent.state_dir",
             "agent, snapshot save, restore, verify",
-            CoveredBy("an_agent_goes_on_and_says_what_has_changed_until_it_is_accepted"),
+            CoveredBy("agent_keeps_saving_and_reports_a_changed_repository_until_accepted"),
         ),
-        ("agent.http_hosts", AGENT, CoveredBy("on_loopback_only_names_of_its_own_are_answered")),
+        ("agent.http_hosts", AGENT, CoveredBy("loopback_server_rejects_unknown_host_names")),
         (
             "agent.http",
             AGENT,
@@ -180,17 +180,17 @@ fn agent_cases() -> Vec<KeyCase> {
         (
             "agent.admin.cacert",
             AGENT,
-            CoveredBy("tcp_takes_only_who_shows_a_certificate_of_its_authority"),
+            CoveredBy("tcp_requires_a_client_certificate_from_the_configured_ca"),
         ),
         (
             "agent.admin.cert",
             AGENT,
-            CoveredBy("tcp_takes_only_who_shows_a_certificate_of_its_authority"),
+            CoveredBy("tcp_requires_a_client_certificate_from_the_configured_ca"),
         ),
         (
             "agent.admin.key",
             AGENT,
-            CoveredBy("tcp_takes_only_who_shows_a_certificate_of_its_authority"),
+            CoveredBy("tcp_requires_a_client_certificate_from_the_configured_ca"),
         ),
         (
             "agent.takeover",

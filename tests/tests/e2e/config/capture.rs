@@ -21,9 +21,9 @@ pub(super) fn cases() -> Vec<KeyCase> {
         ),
         ("capture.rate_limit", SAVE_COMMAND, Inline(check_rate_limit)),
         ("capture.max_hold", SAVE_COMMAND, Inline(check_max_hold)),
-        ("capture.max_lag", SAVE_COMMAND, CoveredBy("a_member_that_is_behind_is_chosen_last")),
+        ("capture.max_lag", SAVE_COMMAND, CoveredBy("lagging_follower_is_chosen_after_the_leader")),
         ("capture.spool.directory", SAVE_COMMAND, Inline(check_spool)),
-        ("capture.spool.max_size", SAVE_COMMAND, CoveredBy("a_spool_is_as_the_configuration_says")),
+        ("capture.spool.max_size", SAVE_COMMAND, CoveredBy("spool_settings_come_from_the_configuration")),
         ("capture.back_off.enabled", SAVE_COMMAND, Inline(check_back_off_enabled)),
         ("capture.back_off.wal_fsync", SAVE_COMMAND, Inline(check_back_off_fsync)),
         ("capture.back_off.latency", SAVE_COMMAND, Inline(check_back_off_latency)),
@@ -31,7 +31,7 @@ pub(super) fn cases() -> Vec<KeyCase> {
         (
             "capture.back_off.max_pause",
             SAVE_COMMAND,
-            CoveredBy("a_pause_ends_when_the_member_is_well_and_the_stream_gets_on_between_two"),
+            CoveredBy("pause_ends_when_latency_recovers_and_pauses_have_a_minimum_gap"),
         ),
         ("capture.retries", SAVE_COMMAND, Inline(check_retries)),
         ("capture.retry_pause", SAVE_COMMAND, Inline(check_retries)),
@@ -43,7 +43,7 @@ pub(super) fn cases() -> Vec<KeyCase> {
         ),
         ("agreement.max_stall", SAVE_COMMAND, Inline(check_agreement)),
         ("agreement.window", SAVE_COMMAND, Inline(check_agreement)),
-        ("agreement.time_zone", SAVE_COMMAND, CoveredBy("the_window_is_in_its_time_zone")),
+        ("agreement.time_zone", SAVE_COMMAND, CoveredBy("agreement_window_uses_its_time_zone")),
     ]
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{ConfigFixture, CoveredBy, Inline, KeyCase};
 
 const SIGNED_REPORT_TEST: &str =
-    "each_drill_leaves_a_signed_report_and_a_webhook_hears_of_changes_once";
+    "each_drill_stores_a_signed_report_and_notifies_once_per_change";
 const SCHEDULED_DRILL_TEST: &str =
     "an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof";
 
@@ -16,7 +16,7 @@ pub(super) fn cases() -> Vec<KeyCase> {
 fn setup_cases() -> Vec<KeyCase> {
     vec![
         ("drills.cron", "agent", CoveredBy(SCHEDULED_DRILL_TEST)),
-        ("drills.time_zone", "agent", CoveredBy("all_problems_of_a_file_are_told_with_their_keys")),
+        ("drills.time_zone", "agent", CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path")),
         (
             "drills.scenarios[]",
             "drill",
@@ -98,12 +98,12 @@ fn report_cases() -> Vec<KeyCase> {
         (
             "drills.public_keys",
             "agent, drill",
-            CoveredBy("only_keys_that_are_trusted_vouch_for_a_report"),
+            CoveredBy("only_reports_signed_by_trusted_keys_are_accepted"),
         ),
         (
             "drills.target_age",
             "agent",
-            CoveredBy("status_and_metrics_tell_what_was_proven_last_and_what_went_wrong_since"),
+            CoveredBy("status_and_metrics_report_the_last_passed_drill_and_later_failures"),
         ),
         ("notify.url_file", "drill", CoveredBy(SIGNED_REPORT_TEST)),
         ("notify.retry_for", "drill", CoveredBy(SIGNED_REPORT_TEST)),

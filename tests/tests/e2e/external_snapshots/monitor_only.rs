@@ -16,7 +16,7 @@ use super::{
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_night_watch_drills_the_newest_files_and_shows_each_problem() {
+fn monitor_only_agent_drills_the_newest_files_and_reports_each_problem() {
     let (backup, dir) = external_fixture();
     let bytes = snapshot_bytes();
     let port = free_port();

@@ -163,7 +163,7 @@ fn agents_show_their_recipients_and_which_other_agents_differ() {
 /// Every host that saves has the signing key, so without an operator key any of them could add a
 /// recipient for all hosts.
 #[test]
-fn only_the_operator_says_for_all_machines_whom_snapshots_are_encrypted_to() {
+fn only_the_operator_key_changes_the_recipients_for_all_hosts() {
     let mut backup = Backup::new();
     let own_recipient = backup.recipient();
     let (_, new_recipient) = generate_key_pair(&backup, "operator");

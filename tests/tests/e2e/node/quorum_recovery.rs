@@ -222,7 +222,7 @@ fn survivor_that_was_given_up_joins_the_new_cluster() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn nodes_recover_unasked_where_that_is_configured() {
+fn nodes_recover_without_confirmation_if_configured() {
     let mut backup = Backup::new();
     let version = versions::newest();
     let mut nodes = start_three_nodes(&mut backup, version);

@@ -448,7 +448,7 @@ fn deletion_of_the_newest_snapshot_is_detected() {
 }
 
 #[test]
-fn an_agent_goes_on_and_says_what_has_changed_until_it_is_accepted() {
+fn agent_keeps_saving_and_reports_a_changed_repository_until_accepted() {
     let mut backup = Backup::new();
     let cluster = one_member_cluster(&mut backup);
     let own_recipient = backup.recipient();
