@@ -1,8 +1,10 @@
-//! Checking a plain file, beside what it cannot be faster than and what etcd's own tools take:
-//! SHA-256 of its bytes, `etcdutl snapshot status`, and `etcdutl hashkv` where that exists (from
-//! 3.6 on; it changes the file, so it gets a copy).
+//! Measures how fast etcdr checks a snapshot file and reads keys from a snapshot.
 //!
-//! Our `status` and HashKV run in this process, as there is no command that computes nothing else.
+//! The checks are compared with hashing the file with SHA-256, which is a lower bound, and with
+//! `etcdutl snapshot status` and `etcdutl hashkv`. The `hashkv` command was added in etcd 3.6. It
+//! modifies the file, so it runs on a copy.
+//!
+//! etcdr's status hash and HashKV run in this process, because no command computes only those.
 
 use std::fs::File;
 use std::io::{BufWriter, Read as _, Write as _};
@@ -22,122 +24,134 @@ use etcdr_tests::s3::S3;
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use super::measure::{Samples, goals, measure, timed};
-use super::{Keys, Settings, pods};
+use super::measure::{Samples, check_goals, measure, measure_in_process};
+use super::{BenchRepository, Settings, pods};
 
-/// Makes a file of about `megabytes` without etcd, and checks it.
-pub(super) fn standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("made.db");
+/// Generates a snapshot file of about `megabytes` without etcd, and runs the benchmark on it.
+pub(super) fn run_standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
+    let temp_dir = tempfile::tempdir()?;
+    let file = temp_dir.path().join("made.db");
     println!("\n== {megabytes} MB of Kubernetes-like data, written by the engine ==");
-    make(&file, megabytes << 20)?;
+    write_pod_snapshot(&file, megabytes << 20)?;
     run(settings, &file)
 }
 
-fn make(path: &Path, bytes: u64) -> anyhow::Result<()> {
-    /// What an object takes in the database.
+/// Writes a snapshot file with about `bytes` of pods, including the SHA-256 trailer.
+fn write_pod_snapshot(path: &Path, bytes: u64) -> anyhow::Result<()> {
+    /// The space that one pod takes in the database.
     const BYTES_PER_OBJECT: u64 = 4700;
+
     let out = BufWriter::with_capacity(1 << 20, File::create(path)?);
     let mut writer = Writer::create(out, 4096)?;
     writer.bucket(b"key")?;
-    let mut main = 1i64;
+
+    let mut revision = 1i64;
     for number in 0..bytes / BYTES_PER_OBJECT {
         let (key, value) = pods::pod(number);
-        main += 1;
-        let row = KeyValue {
+        revision += 1;
+        let record = KeyValue {
             key: Some(key),
-            create_revision: Some(main),
-            mod_revision: Some(main),
+            create_revision: Some(revision),
+            mod_revision: Some(revision),
             version: Some(1),
             value: Some(value),
             lease: None,
         };
-        writer.row(&RowKey::put(Revision(main), 0).encode(), &row.encode_to_vec())?;
+        writer.row(&RowKey::put(Revision(revision), 0).encode(), &record.encode_to_vec())?;
     }
+
     writer.bucket(b"members")?;
     writer.row(b"1", br#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#)?;
     writer.bucket(b"meta")?;
     writer.row(b"consistent_index", &7u64.to_be_bytes())?;
     writer.finish()?.flush()?;
+
     let mut sha = RunningSha256::new();
-    pieces(path, |piece| sha.update(piece))?;
+    for_each_chunk(path, |chunk| sha.update(chunk))?;
     File::options().append(true).open(path)?.write_all(sha.finish().as_bytes())?;
     Ok(())
 }
 
-fn pieces(path: &Path, mut take: impl FnMut(&[u8])) -> anyhow::Result<()> {
-    let (mut file, mut piece) = (File::open(path)?, vec![0; 1 << 20]);
+fn for_each_chunk(path: &Path, mut visit: impl FnMut(&[u8])) -> anyhow::Result<()> {
+    let mut file = File::open(path)?;
+    let mut chunk = vec![0; 1 << 20];
     loop {
-        let read = file.read(&mut piece)?;
-        if read == 0 {
+        let len = file.read(&mut chunk)?;
+        if len == 0 {
             return Ok(());
         }
-        take(piece.get(..read).unwrap_or_default());
+        visit(chunk.get(..len).unwrap_or_default());
     }
 }
 
-/// All contestants in turn, several rounds.
+/// Measures every check on `file` in turn, for the configured number of rounds.
 pub(super) fn run(settings: &Settings, file: &Path) -> anyhow::Result<Value> {
-    let mut all = Contest::default();
+    let mut samples = CheckSamples::default();
     for _ in 0..settings.rounds {
-        all.round(settings, file)?;
+        samples.measure_round(settings, file)?;
     }
-    Ok(all.report(std::fs::metadata(file)?.len()))
+    Ok(samples.report(std::fs::metadata(file)?.len()))
 }
 
-struct Contest {
+/// The measurements of each check of a snapshot file.
+struct CheckSamples {
     sha256: Samples,
     structure: Samples,
     semantic: Samples,
     status: Samples,
-    official_status: Samples,
+    etcdutl_status: Samples,
     hash_kv: Samples,
-    official_hash_kv: Samples,
+    etcdutl_hash_kv: Samples,
 }
 
-impl Default for Contest {
+impl Default for CheckSamples {
     fn default() -> Self {
         Self {
             sha256: Samples::new("read and sha256"),
             structure: Samples::new("etcdr verify --file structure"),
             semantic: Samples::new("etcdr verify --file semantic"),
             status: Samples::new("status hash"),
-            official_status: Samples::new("etcdutl snapshot status"),
+            etcdutl_status: Samples::new("etcdutl snapshot status"),
             hash_kv: Samples::new("HashKV"),
-            official_hash_kv: Samples::new("etcdutl hashkv"),
+            etcdutl_hash_kv: Samples::new("etcdutl hashkv"),
         }
     }
 }
 
-impl Contest {
-    fn round(&mut self, settings: &Settings, file: &Path) -> anyhow::Result<()> {
-        self.sha256.push(timed(|| {
+impl CheckSamples {
+    fn measure_round(&mut self, settings: &Settings, file: &Path) -> anyhow::Result<()> {
+        self.sha256.push(measure_in_process(|| {
             let mut sha = RunningSha256::new();
-            pieces(file, |piece| sha.update(piece))?;
+            for_each_chunk(file, |chunk| sha.update(chunk))?;
             std::hint::black_box(sha.finish());
             Ok(())
         })?);
+
         for (level, samples) in
             [("structure", &mut self.structure), ("semantic", &mut self.semantic)]
         {
-            let mut ours = Command::new(&settings.etcdr);
-            ours.args(["--quiet", "verify", "--level", level, "--file"]).arg(file);
-            samples.push(measure(&mut ours)?);
+            let mut verify = Command::new(&settings.etcdr);
+            verify.args(["--quiet", "verify", "--level", level, "--file"]).arg(file);
+            samples.push(measure(&mut verify)?);
         }
-        self.status.push(timed(|| {
+
+        self.status.push(measure_in_process(|| {
             std::hint::black_box(status(&Db::open(LocalFile::open(file)?)?)?);
             Ok(())
         })?);
-        let mut official = Command::new(settings.tool("etcdutl"));
-        self.official_status.push(measure(official.args(["snapshot", "status"]).arg(file))?);
-        self.hash_kv.push(timed(|| {
+
+        let mut etcdutl = Command::new(settings.tool("etcdutl"));
+        self.etcdutl_status.push(measure(etcdutl.args(["snapshot", "status"]).arg(file))?);
+
+        self.hash_kv.push(measure_in_process(|| {
             std::hint::black_box(hash_kv(&Db::open(LocalFile::open(file)?)?, None)?);
             Ok(())
         })?);
-        if let Some(tool) = tool_with_hash_kv(settings) {
+
+        if let Some(tool) = etcdutl_with_hash_kv(settings) {
             let copy = file.with_extension("copy");
             std::fs::copy(file, &copy)?;
-            self.official_hash_kv.push(measure(Command::new(tool).arg("hashkv").arg(&copy))?);
+            self.etcdutl_hash_kv.push(measure(Command::new(tool).arg("hashkv").arg(&copy))?);
             std::fs::remove_file(&copy)?;
         }
         Ok(())
@@ -146,80 +160,91 @@ impl Contest {
     fn report(&self, size: u64) -> Value {
         let ratios = [
             ("semantic / sha256", self.semantic.median() / self.sha256.median(), "<= 1.5"),
-            ("status / etcdutl", self.status.median() / self.official_status.median(), "<= 1"),
-            ("HashKV / etcdutl", self.hash_kv.median() / self.official_hash_kv.median(), "<= 1"),
+            ("status / etcdutl", self.status.median() / self.etcdutl_status.median(), "<= 1"),
+            ("HashKV / etcdutl", self.hash_kv.median() / self.etcdutl_hash_kv.median(), "<= 1"),
         ];
-        let all = [
+
+        let all_samples = [
             &self.sha256,
             &self.structure,
             &self.semantic,
             &self.status,
-            &self.official_status,
+            &self.etcdutl_status,
             &self.hash_kv,
-            &self.official_hash_kv,
+            &self.etcdutl_hash_kv,
         ];
-        all.iter().for_each(|samples| samples.print(size));
+        all_samples.iter().for_each(|samples| samples.print(size));
         json!({
             "snapshot_bytes": size,
-            "samples": all.map(Samples::json),
-            "ratios": goals(&ratios),
+            "samples": all_samples.map(Samples::to_json),
+            "ratios": check_goals(&ratios),
         })
     }
 }
 
-/// `etcdutl` knows `hashkv` from 3.6 on.
-fn tool_with_hash_kv(settings: &Settings) -> Option<PathBuf> {
+/// Returns the path of `etcdutl` if it has the `hashkv` command, which was added in 3.6.
+fn etcdutl_with_hash_kv(settings: &Settings) -> Option<PathBuf> {
     let tool = settings.tool("etcdutl");
     let help = Command::new(&tool).arg("--help").output().ok()?;
     String::from_utf8_lossy(&help.stdout).contains("hashkv").then_some(tool)
 }
 
-// Keys out of a snapshot in a local S3 server, and the comparison that a dry run shows.
+// Reading keys from a snapshot in a local S3 server, and the comparison that a dry run prints.
 
-/// Measures on a copy of the repository of `keys`, whose snapshots have `size` bytes.
-pub(crate) fn getting(settings: &Settings, keys: &Keys, size: u64) -> anyhow::Result<Value> {
+/// Copies `repo` to a local S3 server and measures reads from it. `size` is the size of each
+/// snapshot in bytes.
+pub(crate) fn measure_key_reads(
+    settings: &Settings,
+    repo: &BenchRepository,
+    size: u64,
+) -> anyhow::Result<Value> {
     let s3 = S3::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
-    let through = |address: &str, words: &[&str]| {
-        let mut command = keys.etcdr(settings);
+    let run_via = |address: &str, args: &[&str]| {
+        let mut command = repo.etcdr(settings);
         command.envs(s3.env(address)).env("ETCDR_REPOSITORY", s3.url());
-        measure(command.current_dir(&keys.dir).args(words))
+        measure(command.current_dir(&repo.dir).args(args))
     };
-    let in_s3 = |words: &[&str]| through(&s3.address, words);
-    in_s3(&["init", "--recipient", "keys/recipient.txt"])?;
-    let mut copy = keys.etcdr(settings);
+    let run_direct = |args: &[&str]| run_via(&s3.address, args);
+
+    run_direct(&["init", "--recipient", "keys/recipient.txt"])?;
+    let mut copy = repo.etcdr(settings);
     measure(copy.envs(s3.env(&s3.address)).args(["copy", "--all", "--to", &s3.url()]))?;
 
-    let mut one = Samples::new("get one key");
+    let mut single_key = Samples::new("get one key");
     let mut namespace = Samples::new("get a namespace");
     let mut semantic = Samples::new("verify semantic");
-    let mut compared = Samples::new("restore --dry-run");
-    let (rounds, mut read) = (settings.rounds as u64, 0);
+    let mut dry_run = Samples::new("restore --dry-run");
+    let rounds = settings.rounds as u64;
+    let mut max_bytes_read = 0;
     for round in 0..rounds {
-        // From all parts of the file: no pod takes 5,000 bytes.
+        // Sample keys from all parts of the file, assuming at most 5,000 bytes per pod.
         let (key, _) = pods::pod(size / 5000 * (round + 1) / rounds);
-        let before = proxy.moved();
-        one.push(through(
+        let bytes_before = proxy.moved();
+        single_key.push(run_via(
             &proxy.address,
             &["snapshot", "get", "latest", std::str::from_utf8(&key)?],
         )?);
-        read = read.max(proxy.moved() - before);
-        namespace.push(in_s3(&["snapshot", "get", "latest", "-n", "team-1"])?);
-        semantic.push(in_s3(&["verify", "latest", "--level", "semantic"])?);
+        max_bytes_read = max_bytes_read.max(proxy.moved() - bytes_before);
+        namespace.push(run_direct(&["snapshot", "get", "latest", "-n", "team-1"])?);
+        semantic.push(run_direct(&["verify", "latest", "--level", "semantic"])?);
         if rounds > 1 {
-            compared.push(in_s3(&["restore", "latest~1", "--data-dir", "none", "--dry-run"])?);
+            dry_run.push(run_direct(&["restore", "latest~1", "--data-dir", "none", "--dry-run"])?);
         }
     }
-    let all = [&one, &namespace, &semantic, &compared];
-    let peak =
-        [&one, &namespace, &compared].into_iter().filter_map(Samples::peak_mib).fold(0.0, f64::max);
-    let figures = [
-        ("one key, seconds", one.median(), "<= 1"),
-        ("one key, MiB read", read as f64 / f64::from(1 << 20), "<= 32"),
+
+    let all_samples = [&single_key, &namespace, &semantic, &dry_run];
+    let peak_mib = [&single_key, &namespace, &dry_run]
+        .into_iter()
+        .filter_map(Samples::peak_mib)
+        .fold(0.0, f64::max);
+    let results = [
+        ("one key, seconds", single_key.median(), "<= 1"),
+        ("one key, MiB read", max_bytes_read as f64 / f64::from(1 << 20), "<= 32"),
         ("a namespace, seconds", namespace.median(), "<= 3"),
-        ("comparison / semantic", compared.median() / semantic.median(), "<= 1.5"),
-        ("MiB of these", peak, "<= 128"),
+        ("comparison / semantic", dry_run.median() / semantic.median(), "<= 1.5"),
+        ("MiB of these", peak_mib, "<= 128"),
     ];
-    all.iter().for_each(|samples| samples.print(size));
-    Ok(json!({ "samples": all.map(Samples::json), "ratios": goals(&figures) }))
+    all_samples.iter().for_each(|samples| samples.print(size));
+    Ok(json!({ "samples": all_samples.map(Samples::to_json), "ratios": check_goals(&results) }))
 }

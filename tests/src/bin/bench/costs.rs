@@ -1,8 +1,10 @@
-//! `ETCDR_BENCH_ONLY=costs`: what a stream costs in a bucket, for each interval.
+//! Estimates the S3 cost of continuous backup for each `stream.interval`
+//! (`ETCDR_BENCH_ONLY=costs`).
 //!
-//! One etcd is written to as by a Kubernetes cluster of 300 nodes: mostly renewed leases, and some
-//! pods. For each interval an `etcdr stream run` of its own archives that into a bucket of its own,
-//! which counts requests. Bytes are those of the segments that are there at the end.
+//! One etcd receives the writes of a simulated Kubernetes cluster with 300 nodes: mostly lease
+//! renewals, and some pod updates. For each interval, a separate `etcdr stream run` archives the
+//! changes to its own bucket, which counts the requests. Storage is estimated from the segments
+//! that exist at the end of the run.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -17,20 +19,21 @@ use etcdr_tests::s3::S3;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::{Settings, pods, start};
+use crate::{Settings, pods, start_etcd};
 
 const INTERVALS: [&str; 3] = ["1s", "5s", "30s"];
-/// Changes a second of 300 nodes: each renews its lease every 10 s, and the rest are pods.
-const LEASES: u64 = 30;
-const PODS: u64 = 12;
-const NODES: u64 = 300;
-/// Prices of S3 in US dollars: 1000 writes or lists, 1000 reads, and a GB for a month.
-const PRICES: [f64; 3] = [0.005, 0.0004, 0.023];
-/// Days for which packs stay, with what a moment of the last day needs (`stream.keep` 7d).
-const KEPT_DAYS: f64 = 9.75;
-const DAY: f64 = 86_400.0;
+/// The rate of lease renewals. Each node renews its lease every 10 seconds.
+const LEASE_RENEWALS_PER_SECOND: u64 = 30;
+const POD_UPDATES_PER_SECOND: u64 = 12;
+const NODE_COUNT: u64 = 300;
+/// S3 prices for 1,000 writes or lists, for 1,000 reads, and for storing 1 GB for a month.
+const S3_PRICES_USD: [f64; 3] = [0.005, 0.0004, 0.023];
+/// The number of days for which merged segments are stored with `stream.keep: 7d`. This includes
+/// the older segments that the oldest recovery points depend on.
+const STORED_DAYS: f64 = 9.75;
+const SECONDS_PER_DAY: f64 = 86_400.0;
 
-/// A bucket that counts what is asked of it, as S3 bills it.
+/// An S3 server that counts requests in the two classes that S3 bills for.
 pub(crate) struct CountingBucket {
     pub(crate) server: S3,
     writes: Arc<AtomicU64>,
@@ -39,46 +42,49 @@ pub(crate) struct CountingBucket {
 
 impl CountingBucket {
     pub(crate) fn start() -> Self {
-        let (writes, reads) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
-        let counts = (Arc::clone(&writes), Arc::clone(&reads));
-        let count = move |method: &Method, path: &str| -> Option<StatusCode> {
-            // Deletions cost nothing; a list asks for the bucket and not for an object.
-            let lists = path.trim_matches('/').matches('/').count() == 0;
+        let writes = Arc::<AtomicU64>::default();
+        let reads = Arc::<AtomicU64>::default();
+
+        let write_counter = Arc::clone(&writes);
+        let read_counter = Arc::clone(&reads);
+        let count_request = move |method: &Method, path: &str| -> Option<StatusCode> {
+            // Deletions are free. The path of a list request names only the bucket.
+            let is_list = path.trim_matches('/').matches('/').count() == 0;
             match *method {
                 Method::DELETE => {}
-                Method::GET | Method::HEAD if !lists => {
-                    counts.1.fetch_add(1, Ordering::Relaxed);
+                Method::GET | Method::HEAD if !is_list => {
+                    read_counter.fetch_add(1, Ordering::Relaxed);
                 }
                 _ => {
-                    counts.0.fetch_add(1, Ordering::Relaxed);
+                    write_counter.fetch_add(1, Ordering::Relaxed);
                 }
             }
             None
         };
-        Self { server: S3::start_with(Arc::new(count), None), writes, reads }
+        Self { server: S3::start_with(Arc::new(count_request), None), writes, reads }
     }
 
-    /// Writes and lists, and reads, since it was started.
+    /// Returns the number of writes and lists, and the number of reads, since the server started.
     pub(crate) fn requests(&self) -> [u64; 2] {
         [self.writes.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed)]
     }
 }
 
-/// One interval, and its bucket.
-struct Contestant {
+/// An `etcdr stream run` process with its interval and bucket. The process is killed on drop.
+struct Archiver {
     interval: &'static str,
     bucket: CountingBucket,
     process: Child,
 }
 
-impl Drop for Contestant {
+impl Drop for Archiver {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-impl Contestant {
+impl Archiver {
     fn start(
         settings: &Settings,
         dir: &Path,
@@ -86,97 +92,115 @@ impl Contestant {
         interval: &'static str,
     ) -> anyhow::Result<Self> {
         let bucket = CountingBucket::start();
-        let file = dir.join(format!("{interval}.yaml"));
+        let config_path = dir.join(format!("{interval}.yaml"));
         let config = json!({
             "etcd": { "endpoint": endpoint },
             "repository": { "url": bucket.server.url() },
             "stream": { "interval": interval },
         });
-        std::fs::write(&file, config.to_string())?;
-        let command = |words: &[&str]| {
+        std::fs::write(&config_path, config.to_string())?;
+
+        let command = |args: &[&str]| {
             let mut command = Command::new(&settings.etcdr);
-            command.args(words).arg("--config").arg(&file).env("HOME", dir);
+            command.args(args).arg("--config").arg(&config_path).env("HOME", dir);
             command.envs(bucket.server.env(&bucket.server.address)).stdout(Stdio::null());
             command
         };
+
         let recipient = dir.join("keys/recipient.txt").display().to_string();
-        let made = command(&["init", "--recipient", &recipient]).status()?;
-        ensure!(made.success(), "no repository was made");
+        let status = command(&["init", "--recipient", &recipient]).status()?;
+        ensure!(status.success(), "no repository was made");
         let process = command(&["stream", "run"]).spawn()?;
         Ok(Self { interval, bucket, process })
     }
 
-    /// Rows and stored bytes of the segments of a kind that are there.
-    fn stored(&self, kind: &str) -> anyhow::Result<(u64, u64)> {
-        let (root, part) = (self.bucket.server.bucket(), format!("/deltas/{kind}/"));
-        let (mut rows, mut bytes) = (0, 0);
-        for key in files_under(&root).iter().filter(|key| key.contains(&part)) {
+    /// Returns the total records and bytes of the segments under `deltas/<kind>/`.
+    fn segment_totals(&self, kind: &str) -> anyhow::Result<(u64, u64)> {
+        let root = self.bucket.server.bucket();
+        let prefix = format!("/deltas/{kind}/");
+        let mut records = 0;
+        let mut bytes = 0;
+        for key in files_under(&root).iter().filter(|key| key.contains(&prefix)) {
             let segment = std::fs::read(root.join(key))?;
-            let head = segment.split(|byte| *byte == b'\n').nth(1).unwrap_or_default();
-            let Ok(head) = serde_json::from_slice::<Value>(head) else { continue };
-            rows += head["rows"].as_u64().context("a head without rows")?;
+            let header = segment.split(|byte| *byte == b'\n').nth(1).unwrap_or_default();
+            let Ok(header) = serde_json::from_slice::<Value>(header) else { continue };
+            records += header["rows"].as_u64().context("a head without rows")?;
             bytes += segment.len() as u64;
         }
-        Ok((rows, bytes))
+        Ok((records, bytes))
     }
 }
 
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
     let seconds = std::env::var("ETCDR_BENCH_SECONDS").unwrap_or("960".to_owned()).parse()?;
-    let folder = tempfile::tempdir()?;
+    let temp_dir = tempfile::tempdir()?;
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
     println!("\n== what a stream costs, {seconds} s, etcd {} ==", binary.version());
-    let cluster = start(&binary, &folder.path().join("source")).await?;
+    let cluster = start_etcd(&binary, &temp_dir.path().join("source")).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    let keys = folder.path().join("keys");
-    Command::new(&settings.etcdr).args(["keygen", "--quiet", "--dir"]).arg(&keys).status()?;
-    let all = INTERVALS.map(|one| Contestant::start(settings, folder.path(), &endpoint, one));
-    let all = all.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
-    churn(&client, Duration::from_secs(30)).await?;
-    let (before, began) =
-        (all.iter().map(|one| one.bucket.requests()).collect::<Vec<_>>(), Instant::now());
-    let written = churn(&client, Duration::from_secs(seconds)).await?;
-    let days = began.elapsed().as_secs_f64() / DAY;
-    println!("{written} changes, {:.0} a second", written as f64 / days / DAY);
-    let mut rows = Vec::new();
-    for (one, before) in all.iter().zip(before) {
-        let now = one.bucket.requests();
-        let [writes, reads] = [0, 1].map(|at| (now[at] - before[at]) as f64 / days);
-        let [short, packed] = ["live", "packs"].map(|kind| one.stored(kind));
-        let a_row = |(rows, bytes): (u64, u64)| bytes as f64 / rows.max(1) as f64;
-        let (short, packed) = (a_row(short?), a_row(packed?));
-        let gigabytes = written as f64 / days * packed * KEPT_DAYS / 1e9;
-        let dollars = writes / 1000.0 * PRICES[0] + reads / 1000.0 * PRICES[1];
-        let storage = gigabytes * PRICES[2];
+
+    let keys_dir = temp_dir.path().join("keys");
+    Command::new(&settings.etcdr).args(["keygen", "--quiet", "--dir"]).arg(&keys_dir).status()?;
+    let archivers =
+        INTERVALS.map(|interval| Archiver::start(settings, temp_dir.path(), &endpoint, interval));
+    let archivers = archivers.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+
+    write_changes(&client, Duration::from_secs(30)).await?;
+    let before: Vec<_> = archivers.iter().map(|archiver| archiver.bucket.requests()).collect();
+    let start = Instant::now();
+    let written = write_changes(&client, Duration::from_secs(seconds)).await?;
+    let days = start.elapsed().as_secs_f64() / SECONDS_PER_DAY;
+    println!("{written} changes, {:.0} a second", written as f64 / days / SECONDS_PER_DAY);
+
+    let mut results = Vec::new();
+    for (archiver, before) in archivers.iter().zip(before) {
+        let after = archiver.bucket.requests();
+        let [writes, reads] = [0, 1].map(|index| (after[index] - before[index]) as f64 / days);
+        let [live, merged] = ["live", "packs"].map(|kind| archiver.segment_totals(kind));
+        let bytes_per_record = |(records, bytes): (u64, u64)| bytes as f64 / records.max(1) as f64;
+        let live_bytes = bytes_per_record(live?);
+        let merged_bytes = bytes_per_record(merged?);
+        let gigabytes = written as f64 / days * merged_bytes * STORED_DAYS / 1e9;
+        let daily_request_cost =
+            writes / 1000.0 * S3_PRICES_USD[0] + reads / 1000.0 * S3_PRICES_USD[1];
+        let monthly_storage_cost = gigabytes * S3_PRICES_USD[2];
+
         println!(
-            "{:>4}: {short:.0} bytes a row, packed {packed:.0}; {writes:.0} writes and {reads:.0} \
-             reads a day; a month ${:.2} and ${storage:.2} for {gigabytes:.2} GB",
-            one.interval,
-            dollars * 30.0,
+            "{:>4}: {live_bytes:.0} bytes a row, packed {merged_bytes:.0}; {writes:.0} writes and \
+             {reads:.0} reads a day; a month ${:.2} and ${monthly_storage_cost:.2} for \
+             {gigabytes:.2} GB",
+            archiver.interval,
+            daily_request_cost * 30.0,
         );
-        rows.push(json!({
-            "interval": one.interval,
-            "bytes_a_row": short,
-            "packed_bytes_a_row": packed,
+        results.push(json!({
+            "interval": archiver.interval,
+            "bytes_a_row": live_bytes,
+            "packed_bytes_a_row": merged_bytes,
             "writes_a_day": writes,
             "reads_a_day": reads,
-            "requests_dollars_a_month": dollars * 30.0,
+            "requests_dollars_a_month": daily_request_cost * 30.0,
             "gigabytes": gigabytes,
-            "storage_dollars_a_month": storage,
+            "storage_dollars_a_month": monthly_storage_cost,
         }));
     }
-    Ok(json!({ "seconds": seconds, "changes": written, "intervals": rows }))
+    Ok(json!({ "seconds": seconds, "changes": written, "intervals": results }))
 }
 
-/// Writes at a steady rate, and gives the number of changes.
-async fn churn(client: &Client, time: Duration) -> anyhow::Result<u64> {
-    let (writer, began, mut number) = (client.writer(), Instant::now(), 0);
-    let pause = Duration::from_secs(1) / u32::try_from(LEASES + PODS)?;
-    while began.elapsed() < time {
-        let micros = began.elapsed().as_micros();
-        if number % (LEASES + PODS) < LEASES {
-            let node = format!("ip-10-0-{}.internal", number * 7 % NODES);
+/// Writes lease renewals and pod updates at a steady rate for `duration`, and returns the number of
+/// changes.
+async fn write_changes(client: &Client, duration: Duration) -> anyhow::Result<u64> {
+    let writer = client.writer();
+    let start = Instant::now();
+    let mut number = 0;
+    let interval =
+        Duration::from_secs(1) / u32::try_from(LEASE_RENEWALS_PER_SECOND + POD_UPDATES_PER_SECOND)?;
+
+    while start.elapsed() < duration {
+        let micros = start.elapsed().as_micros();
+        if number % (LEASE_RENEWALS_PER_SECOND + POD_UPDATES_PER_SECOND) < LEASE_RENEWALS_PER_SECOND
+        {
+            let node = format!("ip-10-0-{}.internal", number * 7 % NODE_COUNT);
             let lease = format!(
                 "k8s\0{{\"kind\":\"Lease\",\"apiVersion\":\"coordination.k8s.io/v1\",\"metadata\":\
                  {{\"name\":\"{node}\",\"namespace\":\"kube-node-lease\",\"ownerReferences\":\
@@ -186,13 +210,15 @@ async fn churn(client: &Client, time: Duration) -> anyhow::Result<u64> {
             );
             writer.put(format!("/registry/leases/kube-node-lease/{node}"), lease, 0).await?;
         } else {
-            // A pod has other ids, times and states than the one before it under its name.
-            let ((key, _), (_, value)) = (pods::pod(number % 3000), pods::pod(number));
+            // Take the value from another pod, so that each update changes IDs and timestamps.
+            let (key, _) = pods::pod(number % 3000);
+            let (_, value) = pods::pod(number);
             writer.put(key, value, 0).await?;
         }
+
         number += 1;
-        let due = pause * u32::try_from(number)?;
-        tokio::time::sleep(due.saturating_sub(began.elapsed())).await;
+        let due = interval * u32::try_from(number)?;
+        tokio::time::sleep(due.saturating_sub(start.elapsed())).await;
     }
     Ok(number)
 }

@@ -1,9 +1,9 @@
-//! `ETCDR_BENCH_ONLY=harm`: what a save costs those who write meanwhile.
+//! Measures how a save affects the latency of concurrent writes (`ETCDR_BENCH_ONLY=harm`).
 //!
-//! An open loop puts 1 KiB at a steady rate; the time of each put counts from the moment it was
-//! meant to begin, so that a server which stands still is not flattered by the puts that were not
-//! sent meanwhile. Rounds go around the contestants (nothing, etcdctl, etcdr, etcdr with a rate
-//! limit, a drill on the same machine); medians over rounds are compared.
+//! An open-loop client puts 1 KiB values at a steady rate. Latency is measured from the scheduled
+//! start of each put, so that a stalled server cannot hide the puts that it delayed (coordinated
+//! omission). Each round covers all scenarios: no backup, etcdctl, etcdr, etcdr with a rate limit,
+//! and a drill on the same host. The medians over all rounds are compared.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -17,78 +17,85 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::measure::measure;
-use crate::{Keys, Settings, fill, start};
+use crate::{BenchRepository, Settings, fill_with_pods, start_etcd};
 
-const VALUE: usize = 1 << 10;
-/// Puts are spread over so many keys.
-const KEYS: u64 = 10_000;
-/// Shortest time that a contestant is watched for.
-const LEAST: Duration = Duration::from_secs(5);
+const VALUE_BYTES: usize = 1 << 10;
+/// The number of distinct keys that the puts are spread over.
+const KEY_COUNT: u64 = 10_000;
+/// The duration of a round in which no command runs.
+const BASELINE_DURATION: Duration = Duration::from_secs(5);
 
-/// The contestants, by their names in the report. The drill restores what the saves before it left.
-const NAMES: [&str; 5] = ["nothing", "etcdctl", "etcdr", "etcdr_limited", "etcdr_drill"];
+/// The scenario names in the report. The drill restores a snapshot from the preceding saves.
+const SCENARIOS: [&str; 5] = ["nothing", "etcdctl", "etcdr", "etcdr_limited", "etcdr_drill"];
 
-/// One database size.
+/// Runs the benchmark on a database of `megabytes`.
 pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
-    let variable = |name: &str, default: &str| std::env::var(name).unwrap_or(default.to_owned());
-    let rate: u32 = variable("ETCDR_BENCH_PUTS", "200").parse()?;
-    let limit = variable("ETCDR_BENCH_RATE_LIMIT", "50MiB");
-    let folder = tempfile::tempdir()?;
+    let env_or = |name: &str, default: &str| std::env::var(name).unwrap_or(default.to_owned());
+    let rate: u32 = env_or("ETCDR_BENCH_PUTS", "200").parse()?;
+    let rate_limit = env_or("ETCDR_BENCH_RATE_LIMIT", "50MiB");
+
+    let temp_dir = tempfile::tempdir()?;
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
     println!("\n== harm: {megabytes} MB, {rate} puts a second, etcd {} ==", binary.version());
-    let cluster = start(&binary, &folder.path().join("source")).await?;
+    let cluster = start_etcd(&binary, &temp_dir.path().join("source")).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill(&client, megabytes << 20).await?;
-    let keys = Keys::make(settings, folder.path())?;
-    let mut rounds: [Vec<Round>; 5] = Default::default();
+    fill_with_pods(&client, megabytes << 20).await?;
+    let repo = BenchRepository::init(settings, temp_dir.path())?;
+
+    let mut rounds: [Vec<LatencyRound>; 5] = Default::default();
     for _ in 0..settings.rounds {
-        for (name, rounds) in NAMES.iter().zip(&mut rounds) {
-            let command = command(name, settings, &keys, &endpoint, &limit);
-            let beside = command.map_or(Beside::Nothing(LEAST), Beside::Command);
-            let round = contest(&client, rate, beside).await?;
+        for (name, rounds) in SCENARIOS.iter().zip(&mut rounds) {
+            let command = scenario_command(name, settings, &repo, &endpoint, &rate_limit);
+            let activity = command.map_or(Activity::Idle(BASELINE_DURATION), Activity::Command);
+            let round = measure_put_latency(&client, rate, activity).await?;
             println!("{name:<14} {round}");
             rounds.push(round);
         }
     }
-    let report = NAMES.iter().zip(&rounds).map(|(name, rounds)| ((*name).to_owned(), json(rounds)));
+
+    let report = SCENARIOS
+        .iter()
+        .zip(&rounds)
+        .map(|(name, rounds)| ((*name).to_owned(), summarize_rounds(rounds)));
     Ok(json!({
         "megabytes": megabytes,
         "puts_a_second": rate,
-        "rate_limit": limit,
+        "rate_limit": rate_limit,
         "contestants": report.collect::<serde_json::Map<_, _>>(),
     }))
 }
 
-/// What runs beside the puts; `None` for nothing.
-fn command(
+/// Returns the command that runs during the puts in the scenario `name`, or `None` for the
+/// baseline.
+fn scenario_command(
     name: &str,
     settings: &Settings,
-    keys: &Keys,
+    repo: &BenchRepository,
     endpoint: &str,
-    limit: &str,
+    rate_limit: &str,
 ) -> Option<Command> {
     let save = ["snapshot", "save", "--endpoints", endpoint];
     match name {
         "etcdctl" => {
             let mut command = Command::new(settings.tool("etcdctl"));
             let flags = ["--endpoints", endpoint, "--command-timeout", "600s", "snapshot", "save"];
-            command.env("ETCDCTL_API", "3").args(flags).arg(keys.dir.join("plain.db"));
+            command.env("ETCDCTL_API", "3").args(flags).arg(repo.dir.join("plain.db"));
             Some(command)
         }
         "etcdr" => {
-            let mut command = keys.etcdr(settings);
+            let mut command = repo.etcdr(settings);
             command.args(save);
             Some(command)
         }
         "etcdr_limited" => {
-            let mut command = keys.etcdr(settings);
-            command.args(save).args(["--rate-limit", limit]);
+            let mut command = repo.etcdr(settings);
+            command.args(save).args(["--rate-limit", rate_limit]);
             Some(command)
         }
         "etcdr_drill" => {
-            let mut command = keys.etcdr(settings);
-            command.args(["drill", "latest", "--sandbox"]).arg(&keys.dir);
+            let mut command = repo.etcdr(settings);
+            command.args(["drill", "latest", "--sandbox"]).arg(&repo.dir);
             command.env("ETCD_BIN_DIR", &settings.etcd);
             Some(command)
         }
@@ -96,103 +103,122 @@ fn command(
     }
 }
 
-/// Times of puts in milliseconds, sorted, and how long the contestant took.
-pub(crate) struct Round {
-    millis: Vec<f64>,
+/// The put latencies measured in one round.
+pub(crate) struct LatencyRound {
+    /// The latency of each successful put, in ascending order.
+    latencies_ms: Vec<f64>,
+    /// The number of puts that failed.
     failed: u64,
+    /// The duration of the round.
     seconds: f64,
 }
 
-impl Round {
-    /// Puts that were answered.
-    pub(crate) const fn puts(&self) -> usize {
-        self.millis.len()
+impl LatencyRound {
+    /// Returns the number of successful puts.
+    pub(crate) const fn put_count(&self) -> usize {
+        self.latencies_ms.len()
     }
 
-    /// The time that so many of a thousand puts did not exceed.
+    /// Returns the latency in milliseconds at a quantile given in thousandths, such as 990 for p99.
     pub(crate) fn quantile(&self, permille: usize) -> f64 {
-        let at = self.millis.len().saturating_sub(1) * permille / 1000;
-        self.millis.get(at).copied().unwrap_or(f64::NAN)
+        let index = self.latencies_ms.len().saturating_sub(1) * permille / 1000;
+        self.latencies_ms.get(index).copied().unwrap_or(f64::NAN)
     }
 }
 
-impl std::fmt::Display for Round {
+impl std::fmt::Display for LatencyRound {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let [p50, p99, most] = [500, 990, 1000].map(|permille| self.quantile(permille));
+        let [p50, p99, max] = [500, 990, 1000].map(|permille| self.quantile(permille));
         write!(
             f,
-            "p50 {p50:>7.2} ms  p99 {p99:>8.2} ms  max {most:>8.2} ms  {} puts, {} failed, {:.1} s",
-            self.millis.len(),
+            "p50 {p50:>7.2} ms  p99 {p99:>8.2} ms  max {max:>8.2} ms  {} puts, {} failed, {:.1} s",
+            self.latencies_ms.len(),
             self.failed,
             self.seconds
         )
     }
 }
 
-pub(crate) fn json(rounds: &[Round]) -> Value {
-    let median = |of: &dyn Fn(&Round) -> f64| {
-        let mut all: Vec<_> = rounds.iter().map(of).collect();
-        all.sort_by(f64::total_cmp);
-        all.get(all.len() / 2).copied()
+/// Returns the median latencies and the total put counts of all rounds, as JSON.
+pub(crate) fn summarize_rounds(rounds: &[LatencyRound]) -> Value {
+    let median = |metric: &dyn Fn(&LatencyRound) -> f64| {
+        let mut values: Vec<_> = rounds.iter().map(metric).collect();
+        values.sort_by(f64::total_cmp);
+        values.get(values.len() / 2).copied()
     };
     json!({
         "p50_ms": median(&|round| round.quantile(500)),
         "p99_ms": median(&|round| round.quantile(990)),
         "max_ms": median(&|round| round.quantile(1000)),
         "seconds": median(&|round| round.seconds),
-        "puts": rounds.iter().map(|round| round.millis.len()).sum::<usize>(),
+        "puts": rounds.iter().map(|round| round.latencies_ms.len()).sum::<usize>(),
         "failed": rounds.iter().map(|round| round.failed).sum::<u64>(),
     })
 }
 
-/// What runs while puts are timed.
-pub(crate) enum Beside {
-    /// A command, until it ends.
+/// The activity during which put latency is measured.
+pub(crate) enum Activity {
+    /// Runs a command and measures until it exits.
     Command(Command),
-    /// Nothing of this program's, for so long.
-    Nothing(Duration),
+    /// Runs no command and measures for this duration.
+    Idle(Duration),
 }
 
-/// Puts while a command runs, and only then: puts after its end would hide what it did.
-pub(crate) async fn contest(client: &Client, rate: u32, beside: Beside) -> anyhow::Result<Round> {
-    let over = Arc::new(AtomicBool::new(false));
-    let puts = tokio::spawn(load(client.clone(), rate, Arc::clone(&over)));
-    let began = Instant::now();
-    match beside {
-        Beside::Command(mut command) => {
+/// Measures the latency of `rate` puts per second during `activity`. The puts stop when the
+/// activity ends, because later ones would dilute its effect.
+pub(crate) async fn measure_put_latency(
+    client: &Client,
+    rate: u32,
+    activity: Activity,
+) -> anyhow::Result<LatencyRound> {
+    let stop = Arc::new(AtomicBool::new(false));
+    let puts = tokio::spawn(put_at_steady_rate(client.clone(), rate, Arc::clone(&stop)));
+    let start = Instant::now();
+    match activity {
+        Activity::Command(mut command) => {
             tokio::task::spawn_blocking(move || measure(&mut command)).await??;
         }
-        Beside::Nothing(length) => tokio::time::sleep(length).await,
+        Activity::Idle(duration) => tokio::time::sleep(duration).await,
     }
-    let seconds = began.elapsed().as_secs_f64();
-    over.store(true, Ordering::Relaxed);
-    let (mut millis, failed) = puts.await?;
-    millis.sort_by(f64::total_cmp);
-    Ok(Round { millis, failed, seconds })
+
+    let seconds = start.elapsed().as_secs_f64();
+    stop.store(true, Ordering::Relaxed);
+    let (mut latencies_ms, failed) = puts.await?;
+    latencies_ms.sort_by(f64::total_cmp);
+    Ok(LatencyRound { latencies_ms, failed, seconds })
 }
 
-async fn load(client: Client, rate: u32, over: Arc<AtomicBool>) -> (Vec<f64>, u64) {
+/// Sends `rate` puts per second until `stop` is set. Returns the latencies in milliseconds and the
+/// number of failures.
+async fn put_at_steady_rate(client: Client, rate: u32, stop: Arc<AtomicBool>) -> (Vec<f64>, u64) {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate.max(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let (mut flying, mut millis, mut failed, mut number) = (JoinSet::new(), Vec::new(), 0, 0u64);
-    let mut count = |done: Result<Option<f64>, _>| match done {
-        Ok(Some(time)) => millis.push(time),
+
+    let mut in_flight = JoinSet::new();
+    let mut latencies_ms = Vec::new();
+    let mut failed = 0;
+    let mut number = 0u64;
+    let mut record_result = |result: Result<Option<f64>, _>| match result {
+        Ok(Some(latency)) => latencies_ms.push(latency),
         _ => failed += 1,
     };
-    while !over.load(Ordering::Relaxed) {
-        let meant = ticks.tick().await;
-        let (client, key) = (client.clone(), format!("/harm/{:05}", number % KEYS));
+
+    while !stop.load(Ordering::Relaxed) {
+        let scheduled_at = ticks.tick().await;
+        let client = client.clone();
+        let key = format!("/harm/{:05}", number % KEY_COUNT);
         number += 1;
-        flying.spawn(async move {
-            client.writer().put(key, vec![b'v'; VALUE], 0).await.ok()?;
-            Some(meant.elapsed().as_secs_f64() * 1000.0)
+        in_flight.spawn(async move {
+            client.writer().put(key, vec![b'v'; VALUE_BYTES], 0).await.ok()?;
+            Some(scheduled_at.elapsed().as_secs_f64() * 1000.0)
         });
-        while let Some(done) = flying.try_join_next() {
-            count(done);
+        while let Some(result) = in_flight.try_join_next() {
+            record_result(result);
         }
     }
-    while let Some(done) = flying.join_next().await {
-        count(done);
+
+    while let Some(result) = in_flight.join_next().await {
+        record_result(result);
     }
-    (millis, failed)
+    (latencies_ms, failed)
 }

@@ -1,9 +1,10 @@
-//! `make bench`: saving and restoring, side by side with etcd's own tools, in one run.
+//! The benchmarks behind `make bench`, which compare etcdr with etcd's own tools.
 //!
-//! Method: one real etcd is filled with Kubernetes-like objects. Each contestant then runs as a
-//! whole process, in turn, several rounds, with dirty pages written back before each run. Medians
-//! and their ratios are printed and written as JSON. Peak memory is VmHWM as the kernel counts it.
-//! Nothing here passes or fails: this machine and yours differ, the ratios less so.
+//! A real etcd is filled with Kubernetes-like objects. The commands under comparison then run in
+//! turn as separate processes for several rounds, and dirty pages are flushed before each run. The
+//! medians and their ratios are printed and written as JSON. Peak memory is the kernel's `VmHWM`.
+//!
+//! A missed goal does not fail the run, because timings vary between hosts. Ratios vary less.
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod checking;
@@ -29,70 +30,78 @@ use etcdr_node::{Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluste
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 
-use measure::{Samples, goals, measure};
-use rebuilding::Rows;
+use measure::{Samples, check_goals, measure};
+use rebuilding::RecordKind;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    if let Some((verb, args)) = args.split_first() {
-        return alone(verb, args).await;
+    if let Some((subcommand, args)) = args.split_first() {
+        return run_subcommand(subcommand, args).await;
     }
     let settings = Settings::from_env()?;
-    // `checking`, `rebuilding`, `recovering` and `rejoining` need no etcd that is filled first.
+
+    // `checking`, `rebuilding`, `recovering` and `rejoining` do not need a prefilled etcd.
     let only = std::env::var("ETCDR_BENCH_ONLY").ok();
-    let (mut sizes, mut rebuilding, mut harm) = (Vec::new(), Vec::new(), Vec::new());
+    let mut sizes = Vec::new();
+    let mut rebuilding = Vec::new();
+    let mut harm = Vec::new();
     let mut rejoining = Vec::new();
+
     if matches!(only.as_deref(), None | Some("harm")) {
-        // One size: larger than what etcd sends before anybody notices, and soon filled.
+        // Only one size is measured: large enough for a save to affect writers, but quick to fill.
         let megabytes = std::env::var("ETCDR_BENCH_HARM_MB").unwrap_or("500".to_owned());
         harm.push(harm::run(&settings, megabytes.parse()?).await?);
     }
+
     if only.as_deref() == Some("costs") {
-        let figures = costs::run(&settings).await?;
-        return write(&settings, "costs.json", &figures);
+        let results = costs::run(&settings).await?;
+        return write_results(&settings, "costs.json", &results);
     }
     if only.as_deref() == Some("requests") {
-        let figures = requests::run(&settings).await?;
-        return write(&settings, "requests.json", &figures);
+        let results = requests::run(&settings).await?;
+        return write_results(&settings, "requests.json", &results);
     }
     if only.as_deref() == Some("salvaging") {
         let megabytes = std::env::var("ETCDR_BENCH_SALVAGE_MB").unwrap_or("1400".to_owned());
-        let figures = salvaging::run(&settings, megabytes.parse()?).await?;
-        return write(&settings, "salvaging.json", &figures);
+        let results = salvaging::run(&settings, megabytes.parse()?).await?;
+        return write_results(&settings, "salvaging.json", &results);
     }
     if only.as_deref() == Some("undeleting") {
-        let figures = undeleting::run(&settings).await?;
-        return write(&settings, "undeleting.json", &figures);
+        let results = undeleting::run(&settings).await?;
+        return write_results(&settings, "undeleting.json", &results);
     }
+
     let mut streaming = Vec::new();
     if matches!(only.as_deref(), None | Some("streaming")) {
         let megabytes = std::env::var("ETCDR_BENCH_STREAM_MB").unwrap_or("336".to_owned());
         streaming.push(streaming::run(&settings, megabytes.parse()?).await?);
     }
+
     for megabytes in &settings.megabytes {
         match only.as_deref() {
-            Some("recovering") => sizes.push(recovering::standalone(&settings, *megabytes).await?),
-            Some("snapshots") => sizes.push(run(&settings, *megabytes).await?),
-            Some("checking") => sizes.push(checking::standalone(&settings, *megabytes)?),
+            Some("recovering") => {
+                sizes.push(recovering::run_standalone(&settings, *megabytes).await?);
+            }
+            Some("snapshots") => sizes.push(run_snapshot_benchmark(&settings, *megabytes).await?),
+            Some("checking") => sizes.push(checking::run_standalone(&settings, *megabytes)?),
             Some("harm" | "streaming" | "scaling") => {}
             Some("rejoining") => rejoining.extend(rejoining::run(&settings, *megabytes)?),
             Some("rebuilding") => rebuilding.push(rebuilding::run(&settings, *megabytes)?),
             _ => {
-                sizes.push(run(&settings, *megabytes).await?);
+                sizes.push(run_snapshot_benchmark(&settings, *megabytes).await?);
                 rebuilding.push(rebuilding::run(&settings, *megabytes)?);
                 rejoining.extend(rejoining::run(&settings, *megabytes)?);
             }
         }
     }
+
     let mut scaling = Vec::new();
     if matches!(only.as_deref(), None | Some("scaling")) {
-        let megabytes = std::env::var("ETCDR_BENCH_LARGE_MB").unwrap_or("7500".to_owned());
-        for rows in [Rows::Pods, Rows::Small] {
-            scaling.push(rebuilding::scaling(&settings, megabytes.parse()?, rows)?);
-        }
+        scaling = run_scaling_benchmarks(&settings)?;
     }
-    let figures = json!({
+
+    let results = json!({
         "sizes": sizes,
         "rebuilding": rebuilding,
         "harm": harm,
@@ -100,69 +109,91 @@ async fn main() -> anyhow::Result<()> {
         "rejoining": rejoining,
         "scaling": scaling,
     });
-    write(&settings, "bench.json", &figures)
+    write_results(&settings, "bench.json", &results)
 }
 
-/// Contestants that are a whole process like the others, and what measurements by hand need: the
-/// same data in an etcd of one's own.
-async fn alone(verb: &str, args: &[String]) -> anyhow::Result<()> {
-    match (verb, args) {
-        ("drain", [endpoint]) => drain(endpoint).await,
+/// Runs the scaling benchmark for each kind of record.
+fn run_scaling_benchmarks(settings: &Settings) -> anyhow::Result<Vec<serde_json::Value>> {
+    let megabytes = std::env::var("ETCDR_BENCH_LARGE_MB").unwrap_or("7500".to_owned());
+    let mut results = Vec::new();
+    for record_kind in [RecordKind::Pods, RecordKind::Small] {
+        results.push(rebuilding::measure_scaling(settings, megabytes.parse()?, record_kind)?);
+    }
+    Ok(results)
+}
+
+/// Runs a subcommand. Some run a measured step in a separate process, and the others load the
+/// benchmark data into an etcd or a file for manual measurements.
+async fn run_subcommand(subcommand: &str, args: &[String]) -> anyhow::Result<()> {
+    match (subcommand, args) {
+        ("drain", [endpoint]) => drain_snapshot_stream(endpoint).await,
         ("fill", [endpoint, megabytes]) => {
             let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
-            fill(&client, megabytes.parse::<u64>()? << 20).await
+            fill_with_pods(&client, megabytes.parse::<u64>()? << 20).await
         }
         ("change", [endpoint, changes]) => {
             let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
-            streaming::put_all(&client, changes.parse()?).await
+            streaming::put_changes(&client, changes.parse()?).await
         }
         ("small-rows", [file, megabytes]) => {
-            rebuilding::write_snapshot(Path::new(file), megabytes.parse()?, Rows::Small)
+            rebuilding::write_snapshot(Path::new(file), megabytes.parse()?, RecordKind::Small)
         }
         ("replay", [dir, name, history]) => replaying::replay(Path::new(dir), name, history).await,
-        ("rejoin", [megabytes, sent]) => rejoining::rejoin(megabytes.parse()?, sent).await,
-        _ => anyhow::bail!("no such measurement: {verb}"),
+        ("rejoin", [megabytes, transfer]) => rejoining::rejoin(megabytes.parse()?, transfer).await,
+        _ => anyhow::bail!("no such measurement: {subcommand}"),
     }
 }
 
-fn write(settings: &Settings, name: &str, figures: &serde_json::Value) -> anyhow::Result<()> {
-    let path = settings.results.join(name);
-    std::fs::create_dir_all(&settings.results)?;
-    std::fs::write(&path, serde_json::to_vec_pretty(figures)?)?;
+fn write_results(
+    settings: &Settings,
+    name: &str,
+    results: &serde_json::Value,
+) -> anyhow::Result<()> {
+    let path = settings.results_dir.join(name);
+    std::fs::create_dir_all(&settings.results_dir)?;
+    std::fs::write(&path, serde_json::to_vec_pretty(results)?)?;
     println!("\nfigures: {}", path.display());
     Ok(())
 }
 
+/// The benchmark settings, read from the `ETCDR_BENCH_*` environment variables.
 struct Settings {
-    /// Binaries of one etcd version, etcdutl among them.
+    /// The directory with the binaries of one etcd version, including `etcdutl`.
     etcd: PathBuf,
+    /// The path of the etcdr binary to measure.
     etcdr: PathBuf,
-    results: PathBuf,
+    /// The directory that the JSON results are written to.
+    results_dir: PathBuf,
+    /// The database sizes to measure, in MiB.
     megabytes: Vec<u64>,
+    /// The number of times to run each command.
     rounds: usize,
 }
 
 impl Settings {
     fn from_env() -> anyhow::Result<Self> {
-        let variable =
-            |name: &str, default: &str| std::env::var(name).unwrap_or(default.to_owned());
+        let env_or = |name: &str, default: &str| std::env::var(name).unwrap_or(default.to_owned());
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("no workspace root")?;
         let etcd = match std::env::var_os("ETCDR_BENCH_ETCD") {
             Some(dir) => PathBuf::from(dir),
-            None => newest_with_etcdutl(&root.join(".cache/etcd"))?,
+            None => find_newest_etcd_with_etcdutl(&root.join(".cache/etcd"))?,
         };
-        let megabytes = variable("ETCDR_BENCH_MB", "100,1500");
+
+        let megabytes = env_or("ETCDR_BENCH_MB", "100,1500");
         Ok(Self {
             etcd,
-            etcdr: variable(
+            etcdr: env_or(
                 "ETCDR_BENCH_BINARY",
                 &root.join("target/release/etcdr").to_string_lossy(),
             )
             .into(),
-            results: variable("ETCDR_BENCH_RESULTS", &root.join("bench-results").to_string_lossy())
-                .into(),
+            results_dir: env_or(
+                "ETCDR_BENCH_RESULTS",
+                &root.join("bench-results").to_string_lossy(),
+            )
+            .into(),
             megabytes: megabytes.split(',').map(str::parse).collect::<Result<_, _>>()?,
-            rounds: variable("ETCDR_BENCH_ROUNDS", "5").parse()?,
+            rounds: env_or("ETCDR_BENCH_ROUNDS", "5").parse()?,
         })
     }
 
@@ -171,115 +202,138 @@ impl Settings {
     }
 }
 
-fn newest_with_etcdutl(cache: &Path) -> anyhow::Result<PathBuf> {
-    let dirs = std::fs::read_dir(cache)
-        .with_context(|| format!("no {}: run `make setup`", cache.display()))?;
-    let with_tool = dirs.filter_map(Result::ok).map(|entry| entry.path());
-    with_tool
+fn find_newest_etcd_with_etcdutl(cache_dir: &Path) -> anyhow::Result<PathBuf> {
+    let dirs = std::fs::read_dir(cache_dir)
+        .with_context(|| format!("no {}: run `make setup`", cache_dir.display()))?;
+    let paths = dirs.filter_map(Result::ok).map(|entry| entry.path());
+    paths
         .filter(|path| path.join("etcdutl").exists())
         .max()
         .context("no etcd with etcdutl: run `make setup`, or set ETCDR_BENCH_ETCD")
 }
 
-async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<serde_json::Value> {
-    let folder = tempfile::tempdir()?;
-    let dir = folder.path();
+/// Fills an etcd with `megabytes` of data, and measures saving, restoring and checking it.
+async fn run_snapshot_benchmark(
+    settings: &Settings,
+    megabytes: u64,
+) -> anyhow::Result<serde_json::Value> {
+    let temp_dir = tempfile::tempdir()?;
+    let dir = temp_dir.path();
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
     println!("\n== {megabytes} MB of Kubernetes-like data, etcd {} ==", binary.version());
-    let cluster = start(&binary, &dir.join("source")).await?;
+
+    let cluster = start_etcd(&binary, &dir.join("source")).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill(&client, megabytes << 20).await?;
-    let keys = Keys::make(settings, dir)?;
-    let plain = dir.join("plain.db");
-    let saving = saving(settings, &endpoint, &keys, &plain)?;
+    fill_with_pods(&client, megabytes << 20).await?;
+
+    let repo = BenchRepository::init(settings, dir)?;
+    let plain_file = dir.join("plain.db");
+    let saving = measure_saves(settings, &endpoint, &repo, &plain_file)?;
     drop(cluster);
-    let restoring = restoring(settings, &keys, &plain)?;
-    let recovering = recovering::run(settings, &keys, &plain).await?;
-    let checking = checking::run(settings, &plain)?;
-    let size = std::fs::metadata(&plain)?.len();
-    let mut report = report(megabytes, size, saving, restoring);
+
+    let restoring = measure_restores(settings, &repo, &plain_file)?;
+    let recovering = recovering::run(settings, &repo, &plain_file).await?;
+    let checking = checking::run(settings, &plain_file)?;
+
+    let size = std::fs::metadata(&plain_file)?.len();
+    let mut report = report_snapshot_results(megabytes, size, saving, restoring);
     report["checking"] = checking;
     report["recovering"] = recovering;
-    report["getting"] = tokio::task::block_in_place(|| checking::getting(settings, &keys, size))?;
+    report["getting"] =
+        tokio::task::block_in_place(|| checking::measure_key_reads(settings, &repo, size))?;
     Ok(report)
 }
 
-/// etcd's stream drained, etcdctl, and us, in turn. The last plain file stays for the restores.
-fn saving(
+/// Measures draining the snapshot stream, `etcdctl snapshot save` and `etcdr snapshot save` in
+/// turn. The last file that `etcdctl` writes is kept for the restore benchmarks.
+fn measure_saves(
     settings: &Settings,
     endpoint: &str,
-    keys: &Keys,
-    plain: &Path,
+    repo: &BenchRepository,
+    plain_file: &Path,
 ) -> anyhow::Result<[Samples; 3]> {
     let mut drain = Samples::new("drain etcd's stream");
     let mut etcdctl = Samples::new("etcdctl snapshot save");
     let mut save = Samples::new("etcdr snapshot save");
+
     for _ in 0..settings.rounds {
         drain.push(measure(Command::new(std::env::current_exe()?).args(["drain", endpoint]))?);
-        let mut official = Command::new(settings.tool("etcdctl"));
+
+        let mut baseline = Command::new(settings.tool("etcdctl"));
         let flags = ["--endpoints", endpoint, "--command-timeout", "600s", "snapshot", "save"];
-        etcdctl.push(measure(official.env("ETCDCTL_API", "3").args(flags).arg(plain))?);
-        let mut command = keys.etcdr(settings);
+        etcdctl.push(measure(baseline.env("ETCDCTL_API", "3").args(flags).arg(plain_file))?);
+
+        let mut command = repo.etcdr(settings);
         save.push(measure(command.args(["snapshot", "save", "--endpoints", endpoint]))?);
     }
     Ok([drain, etcdctl, save])
 }
 
-/// etcdutl on the plain file, us on the encrypted image, in turn; and a verification.
-fn restoring(settings: &Settings, keys: &Keys, plain: &Path) -> anyhow::Result<[Samples; 4]> {
-    let target = plain.with_file_name("restored");
+/// Measures in turn `etcdutl` on the plain file, `etcdr restore` and `etcdr verify` on the
+/// encrypted snapshot, and a synced copy of the plain file.
+fn measure_restores(
+    settings: &Settings,
+    repo: &BenchRepository,
+    plain_file: &Path,
+) -> anyhow::Result<[Samples; 4]> {
+    let target = plain_file.with_file_name("restored");
     let mut etcdutl = Samples::new("etcdutl snapshot restore");
     let mut restore = Samples::new("etcdr restore (encrypted)");
     let mut verify = Samples::new("etcdr verify structure");
-    let mut disk = Samples::new("copy and sync the plain file");
+    let mut disk_copy = Samples::new("copy and sync the plain file");
+
     for _ in 0..settings.rounds {
-        let mut official = Command::new(settings.tool("etcdutl"));
-        official.args(["snapshot", "restore"]).arg(plain).arg("--data-dir").arg(&target);
-        etcdutl.push(measure(&mut official)?);
+        let mut baseline = Command::new(settings.tool("etcdutl"));
+        baseline.args(["snapshot", "restore"]).arg(plain_file).arg("--data-dir").arg(&target);
+        etcdutl.push(measure(&mut baseline)?);
         std::fs::remove_dir_all(&target)?;
-        let mut ours = keys.etcdr(settings);
-        ours.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(&target);
-        restore.push(measure(&mut ours)?);
+
+        let mut command = repo.etcdr(settings);
+        command.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(&target);
+        restore.push(measure(&mut command)?);
         std::fs::remove_dir_all(&target)?;
-        verify.push(measure(keys.etcdr(settings).args(["verify", "latest"]))?);
-        let files = [format!("if={}", plain.display()), format!("of={}", target.display())];
-        disk.push(measure(Command::new("dd").args(files).args(["bs=128k", "conv=fsync"]))?);
+
+        verify.push(measure(repo.etcdr(settings).args(["verify", "latest"]))?);
+
+        let files = [format!("if={}", plain_file.display()), format!("of={}", target.display())];
+        disk_copy.push(measure(Command::new("dd").args(files).args(["bs=128k", "conv=fsync"]))?);
         std::fs::remove_file(&target)?;
     }
-    Ok([etcdutl, restore, verify, disk])
+    Ok([etcdutl, restore, verify, disk_copy])
 }
 
-fn report(
+fn report_snapshot_results(
     megabytes: u64,
     size: u64,
     [drain, etcdctl, save]: [Samples; 3],
-    [etcdutl, restore, verify, disk]: [Samples; 4],
+    [etcdutl, restore, verify, disk_copy]: [Samples; 4],
 ) -> serde_json::Value {
     let ratios = [
         ("save / drain", save.median() / drain.median(), "<= 1.25"),
         ("save / etcdctl", save.median() / etcdctl.median(), "< 1"),
         ("restore / etcdutl", restore.median() / etcdutl.median(), "<= 0.45"),
         ("verify / restore", verify.median() / restore.median(), "<= 0.6"),
-        ("restore / copy and sync", restore.median() / disk.median(), "-"),
-        ("copy and sync / etcdutl", disk.median() / etcdutl.median(), "-"),
+        ("restore / copy and sync", restore.median() / disk_copy.median(), "-"),
+        ("copy and sync / etcdutl", disk_copy.median() / etcdutl.median(), "-"),
         ("verify s/GB", verify.median() / (size as f64 / 1e9), "<= 1.45"),
         ("save cpu s/GB", save.cpu_seconds().unwrap_or(f64::NAN) / (size as f64 / 1e9), "<= 3.3"),
         ("restore MiB", restore.peak_mib().unwrap_or(f64::NAN), "<= 64"),
         ("verify MiB", verify.peak_mib().unwrap_or(f64::NAN), "<= 64"),
     ];
-    let samples = [drain, etcdctl, save, etcdutl, restore, verify, disk];
+
+    let samples = [drain, etcdctl, save, etcdutl, restore, verify, disk_copy];
     samples.iter().for_each(|sample| sample.print(size));
     json!({
         "megabytes": megabytes,
         "snapshot_bytes": size,
-        "samples": samples.iter().map(Samples::json).collect::<Vec<_>>(),
-        "ratios": goals(&ratios),
+        "samples": samples.iter().map(Samples::to_json).collect::<Vec<_>>(),
+        "ratios": check_goals(&ratios),
     })
 }
 
-/// Takes etcd's stream and throws it away: what any backup costs at least.
-async fn drain(endpoint: &str) -> anyhow::Result<()> {
+/// Reads and discards etcd's snapshot stream, which is the minimum cost of any backup.
+async fn drain_snapshot_stream(endpoint: &str) -> anyhow::Result<()> {
     let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
     let mut stream = client.snapshot(Duration::from_secs(30)).await?;
     while let Some(chunk) = stream.next().await {
@@ -288,46 +342,52 @@ async fn drain(endpoint: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn start(binary: &EtcdBinary, data_dir: &Path) -> anyhow::Result<LocalCluster> {
+/// Starts a single-member etcd cluster on `data_dir`.
+async fn start_etcd(binary: &EtcdBinary, data_dir: &Path) -> anyhow::Result<LocalCluster> {
     let members = [MemberSpec::new("m", data_dir)];
     Ok(LocalCluster::start(binary, &members, &ClusterOptions::default()).await?)
 }
 
-/// Puts pods until the database has about `bytes`.
-async fn fill(client: &Client, bytes: u64) -> anyhow::Result<()> {
-    const PER_TXN: u64 = 64;
-    /// What an object takes in the database: bbolt fills pages of `key` to nine tenths.
+/// Writes pods until the database has a size of about `bytes`.
+async fn fill_with_pods(client: &Client, bytes: u64) -> anyhow::Result<()> {
+    const PODS_PER_TXN: u64 = 64;
+    /// The space that one pod takes in the database, where bbolt fills key pages to 90%.
     const BYTES_PER_OBJECT: u64 = 4700;
-    let began = Instant::now();
+
+    let start = Instant::now();
     let writer = client.writer();
-    let txns = bytes / BYTES_PER_OBJECT / PER_TXN;
-    let mut done = stream::iter(0..txns)
-        .map(|txn| writer.txn_put((txn * PER_TXN..(txn + 1) * PER_TXN).map(pods::pod), 0))
+    let txn_count = bytes / BYTES_PER_OBJECT / PODS_PER_TXN;
+    let mut puts = stream::iter(0..txn_count)
+        .map(|txn| writer.txn_put((txn * PODS_PER_TXN..(txn + 1) * PODS_PER_TXN).map(pods::pod), 0))
         .buffer_unordered(8);
-    while let Some(result) = done.next().await {
+    while let Some(result) = puts.next().await {
         result?;
     }
-    println!("filled in {:.0} s", began.elapsed().as_secs_f64());
+
+    println!("filled in {:.0} s", start.elapsed().as_secs_f64());
     Ok(())
 }
 
-struct Keys {
+/// A local encrypted repository and its keys, stored together in one directory.
+struct BenchRepository {
     dir: PathBuf,
 }
 
-impl Keys {
-    fn make(settings: &Settings, dir: &Path) -> anyhow::Result<Self> {
-        let keys = Self { dir: dir.to_owned() };
+impl BenchRepository {
+    /// Generates keys and initializes a repository under `dir`.
+    fn init(settings: &Settings, dir: &Path) -> anyhow::Result<Self> {
+        let repo = Self { dir: dir.to_owned() };
         measure(
             Command::new(&settings.etcdr)
                 .args(["keygen", "--quiet", "--dir"])
                 .arg(dir.join("keys")),
         )?;
         let recipient = dir.join("keys/recipient.txt");
-        measure(keys.etcdr(settings).args(["init", "--recipient"]).arg(recipient))?;
-        Ok(keys)
+        measure(repo.etcdr(settings).args(["init", "--recipient"]).arg(recipient))?;
+        Ok(repo)
     }
 
+    /// Returns an `etcdr` command that uses this repository and its decryption key.
     fn etcdr(&self, settings: &Settings) -> Command {
         let mut command = Command::new(&settings.etcdr);
         command

@@ -1,4 +1,4 @@
-//! Whole processes, timed and watched.
+//! Measures the time and memory that processes use, and compares the results with goals.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,58 +7,67 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::json;
 
-/// One run; what is known of a whole process only is absent for work in this one.
+/// The measurements of one run. CPU time and memory are `None` for work done in this process.
 pub(crate) struct Sample {
+    /// The elapsed wall-clock time.
     seconds: f64,
-    /// Processor time, of the user and of the system.
+    /// The user and system CPU time.
     cpu_seconds: Option<f64>,
-    /// Peak resident memory.
+    /// The peak resident memory.
     peak_kib: Option<u64>,
 }
 
-/// Times work in this process.
-pub(crate) fn timed(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Sample> {
+/// Measures the wall-clock time of `work`, which runs in this process.
+pub(crate) fn measure_in_process(
+    work: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<Sample> {
     rustix::fs::sync();
-    let began = Instant::now();
+    let start = Instant::now();
     work()?;
-    Ok(Sample { seconds: began.elapsed().as_secs_f64(), cpu_seconds: None, peak_kib: None })
+    Ok(Sample { seconds: start.elapsed().as_secs_f64(), cpu_seconds: None, peak_kib: None })
 }
 
-/// Runs a command to its end; 0 and 3 (warnings) are success.
+/// Runs a command to completion and measures it. Exit codes 0 and 3 (warnings) count as success.
 pub(crate) fn measure(command: &mut Command) -> anyhow::Result<Sample> {
     rustix::fs::sync();
-    let began = Instant::now();
+    let start = Instant::now();
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn()?;
-    let proc = PathBuf::from(format!("/proc/{}", child.id()));
+    let proc_dir = PathBuf::from(format!("/proc/{}", child.id()));
+
     // Both values only grow, so the last sample is the total, except for the last milliseconds.
-    let (mut peak_kib, mut cpu_seconds) = (None, None);
+    let mut peak_kib = None;
+    let mut cpu_seconds = None;
     let status = loop {
-        peak_kib = high_water(&proc).max(peak_kib);
-        cpu_seconds = processor(&proc).filter(|seconds| *seconds > 0.0).or(cpu_seconds);
+        peak_kib = read_peak_memory_kib(&proc_dir).max(peak_kib);
+        cpu_seconds = read_cpu_seconds(&proc_dir).filter(|seconds| *seconds > 0.0).or(cpu_seconds);
         match child.try_wait()? {
             Some(status) => break status,
             None => std::thread::sleep(Duration::from_millis(5)),
         }
     };
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = start.elapsed().as_secs_f64();
+
     ensure!(matches!(status.code(), Some(0 | 3)), "{command:?} ended with {status}");
     Ok(Sample { seconds, cpu_seconds, peak_kib })
 }
 
-pub(crate) fn high_water(proc: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(proc.join("status")).ok()?;
+/// Returns the peak resident memory of the process whose `/proc` directory is `proc_dir`.
+pub(crate) fn read_peak_memory_kib(proc_dir: &Path) -> Option<u64> {
+    let text = std::fs::read_to_string(proc_dir.join("status")).ok()?;
     let line = text.lines().find(|line| line.starts_with("VmHWM:"))?;
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Fields 14 and 15 of proc(5) `stat`, in ticks of a hundredth of a second.
-pub(crate) fn processor(proc: &Path) -> Option<f64> {
-    let text = std::fs::read_to_string(proc.join("stat")).ok()?;
+/// Returns the user and system CPU time of a process. These are fields 14 and 15 of `stat` in
+/// proc(5), which count hundredths of a second.
+pub(crate) fn read_cpu_seconds(proc_dir: &Path) -> Option<f64> {
+    let text = std::fs::read_to_string(proc_dir.join("stat")).ok()?;
     let (_, after_name) = text.rsplit_once(')')?;
     let mut ticks = after_name.split_whitespace().skip(11).take(2).map(str::parse::<f64>);
     Some((ticks.next()?.ok()? + ticks.next()?.ok()?) / 100.0)
 }
 
+/// The measurements of one command over all rounds.
 pub(crate) struct Samples {
     name: &'static str,
     samples: Vec<Sample>,
@@ -77,38 +86,44 @@ impl Samples {
         self.samples.iter().map(|sample| sample.seconds).collect()
     }
 
+    /// Returns the median wall-clock time in seconds.
     pub(crate) fn median(&self) -> f64 {
         median(self.seconds())
     }
 
+    /// Returns the median CPU time, or `None` if it was not measured.
     pub(crate) fn cpu_seconds(&self) -> Option<f64> {
-        let known: Vec<_> = self.samples.iter().filter_map(|sample| sample.cpu_seconds).collect();
-        (!known.is_empty()).then(|| median(known))
+        let cpu_times: Vec<_> =
+            self.samples.iter().filter_map(|sample| sample.cpu_seconds).collect();
+        (!cpu_times.is_empty()).then(|| median(cpu_times))
     }
 
+    /// Returns the highest peak memory of all rounds, or `None` if it was not measured.
     #[allow(clippy::cast_precision_loss)]
     pub(crate) fn peak_mib(&self) -> Option<f64> {
         let peak = self.samples.iter().filter_map(|sample| sample.peak_kib).max()?;
         Some(peak as f64 / 1024.0)
     }
 
+    /// Prints a one-line summary, with the throughput for processing `bytes`.
     #[allow(clippy::cast_precision_loss)]
     pub(crate) fn print(&self, bytes: u64) {
         let mut seconds = self.seconds();
         seconds.sort_by(f64::total_cmp);
-        let (Some(low), Some(high)) = (seconds.first(), seconds.last()) else { return };
+        let (Some(fastest), Some(slowest)) = (seconds.first(), seconds.last()) else { return };
         let rate = bytes as f64 / (1 << 20) as f64 / self.median();
         let cpu = self.cpu_seconds().map_or_else(String::new, |s| format!("   cpu {s:>5.2} s"));
         let peak =
             self.peak_mib().map_or_else(String::new, |mib| format!("   peak {mib:>4.0} MiB"));
+
         println!(
-            "{:<28} {:>8.2} s   ({low:.2} to {high:.2})  {rate:>6.0} MiB/s{cpu}{peak}",
+            "{:<28} {:>8.2} s   ({fastest:.2} to {slowest:.2})  {rate:>6.0} MiB/s{cpu}{peak}",
             self.name,
             self.median(),
         );
     }
 
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub(crate) fn to_json(&self) -> serde_json::Value {
         json!({
             "name": self.name,
             "seconds": self.seconds(),
@@ -119,23 +134,27 @@ impl Samples {
     }
 }
 
-/// Prints figures beside what is wanted of them (`<= 1.5`, `< 1`, or `-`), and marks a miss.
-pub(crate) fn goals(goals: &[(&str, f64, &str)]) -> Vec<serde_json::Value> {
-    let one = |&(name, figure, wanted): &(&str, f64, &str)| {
-        let met = wanted.split_once(' ').and_then(|(relation, limit)| {
-            let limit: f64 = limit.parse().ok().filter(|_| !figure.is_nan())?;
-            Some(if relation == "<" { figure < limit } else { figure <= limit })
+/// Prints each measured value next to its goal, marks missed goals, and returns the results as
+/// JSON.
+///
+/// Each entry consists of a name, a value and a goal, such as `<= 1.5`, `< 1`, or `-` for no goal.
+pub(crate) fn check_goals(goals: &[(&str, f64, &str)]) -> Vec<serde_json::Value> {
+    let check_goal = |&(name, value, goal): &(&str, f64, &str)| {
+        let is_met = goal.split_once(' ').and_then(|(relation, limit)| {
+            let limit: f64 = limit.parse().ok().filter(|_| !value.is_nan())?;
+            Some(if relation == "<" { value < limit } else { value <= limit })
         });
-        if !figure.is_nan() {
-            let short = if met == Some(false) { "   FALLS SHORT" } else { "" };
-            println!("{name:<32} {figure:>8.2}     wanted {wanted}{short}");
+
+        if !value.is_nan() {
+            let marker = if is_met == Some(false) { "   FALLS SHORT" } else { "" };
+            println!("{name:<32} {value:>8.2}     wanted {goal}{marker}");
         }
-        json!({ "name": name, "ratio": figure, "wanted": wanted, "met": met })
+        json!({ "name": name, "ratio": value, "wanted": goal, "met": is_met })
     };
-    goals.iter().map(one).collect()
+    goals.iter().map(check_goal).collect()
 }
 
-/// The middle one; not a number when there is none.
+/// Returns the median of `values`, or NaN if there are none.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)

@@ -1,5 +1,7 @@
-//! Pods as an API server stores them: much that repeats from pod to pod, and a few ids, digests and
-//! times that do not. About 3.7 KiB each; zstd makes a twelfth of them.
+//! Generates pods as the Kubernetes API server stores them.
+//!
+//! Most of the content repeats between pods, except for a few IDs, digests and timestamps. A pod
+//! has about 3.7 KiB, and zstd compresses the pods by a factor of 12.
 
 use std::fmt::Write as _;
 
@@ -35,36 +37,39 @@ const REST_OF_SPEC: &str = concat!(
     r#""enableServiceLinks":true,"preemptionPolicy":"PreemptLowerPriority""#,
 );
 
-/// The `n`-th pod. Each number always gives the same pod.
-pub(crate) fn pod(n: u64) -> (Bytes, Bytes) {
-    let mut random = Random(n.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+/// Returns the etcd key and value of the pod with this number. The result is deterministic.
+pub(crate) fn pod(number: u64) -> (Bytes, Bytes) {
+    let mut random = Xorshift(number.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let app = format!("service-{}", random.below(400));
     let namespace = format!("team-{}", random.below(40));
-    let name = format!("{app}-{}-{n:x}", random.hex(9));
-    let value = envelope(object(&mut random, &app, &namespace, &name).as_bytes());
+    let name = format!("{app}-{}-{number:x}", random.hex(9));
+    let value = wrap_in_envelope(pod_json(&mut random, &app, &namespace, &name).as_bytes());
     (format!("/registry/pods/{namespace}/{name}").into(), value.into())
 }
 
-/// The last `len` bytes of a pod, where its ids are, in an envelope of their own.
-pub(crate) fn shortened(pod: &[u8], len: usize) -> Bytes {
-    envelope(&pod[pod.len() - len..]).into()
+/// Returns a smaller value made of the last `len` bytes of `pod`, which contain its IDs.
+pub(crate) fn truncate_pod(pod: &[u8], len: usize) -> Bytes {
+    wrap_in_envelope(&pod[pod.len() - len..]).into()
 }
 
-/// Kubernetes' envelope around an object: what it is, the object, how that is encoded.
-fn envelope(object: &[u8]) -> Vec<u8> {
+/// Wraps a JSON pod in the Kubernetes protobuf envelope, which records its kind and content type.
+fn wrap_in_envelope(object: &[u8]) -> Vec<u8> {
     let mut bytes = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12".to_vec();
+
+    // The object's length is encoded as a varint.
     let mut len = object.len();
     while len >= 0x80 {
         bytes.push(u8::try_from(len & 0x7f).unwrap_or_default() | 0x80);
         len >>= 7;
     }
     bytes.push(u8::try_from(len).unwrap_or_default());
+
     bytes.extend_from_slice(object);
     bytes.extend_from_slice(b"\x22\x10application/json");
     bytes
 }
 
-fn object(random: &mut Random, app: &str, namespace: &str, name: &str) -> String {
+fn pod_json(random: &mut Xorshift, app: &str, namespace: &str, name: &str) -> String {
     let mut json = format!(
         "{{\"kind\":\"Pod\",\"apiVersion\":\"v1\",\"metadata\":{{\"name\":\"{name}\",\
          \"namespace\":\"{namespace}\",\"uid\":\"{}\",\
@@ -79,6 +84,7 @@ fn object(random: &mut Random, app: &str, namespace: &str, name: &str) -> String
         random.hex(9),
         random.uid(),
     );
+
     for (manager, fields) in
         [("kube-controller-manager", MANAGED_FIELDS), ("kubelet", STATUS_FIELDS)]
     {
@@ -90,6 +96,7 @@ fn object(random: &mut Random, app: &str, namespace: &str, name: &str) -> String
              \"fieldsV1\":{fields}}},"
         );
     }
+
     let _ = write!(
         json,
         "]}},\"spec\":{{\"containers\":[{{\"name\":\"app\",\
@@ -104,6 +111,7 @@ fn object(random: &mut Random, app: &str, namespace: &str, name: &str) -> String
         random.below(256),
         random.below(256),
     );
+
     for condition in
         ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"]
     {
@@ -114,6 +122,7 @@ fn object(random: &mut Random, app: &str, namespace: &str, name: &str) -> String
              \"lastTransitionTime\":\"{time}\"}},"
         );
     }
+
     let _ = write!(
         json,
         "],\"hostIP\":\"10.0.{}.{}\",\"podIP\":\"10.{}.{}.{}\",\"startTime\":\"{}\",\
@@ -129,16 +138,16 @@ fn object(random: &mut Random, app: &str, namespace: &str, name: &str) -> String
         random.time(),
         random.time(),
         random.below(9),
-        Random(app.len() as u64 + 1).hex(64),
+        Xorshift(app.len() as u64 + 1).hex(64),
         random.hex(64),
     );
     json
 }
 
-/// xorshift: repeatable, and plenty for test data.
-struct Random(u64);
+/// A deterministic xorshift random number generator, which is sufficient for test data.
+struct Xorshift(u64);
 
-impl Random {
+impl Xorshift {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -164,7 +173,8 @@ impl Random {
     }
 
     fn time(&mut self) -> String {
-        let (day, second) = (self.below(28) + 1, self.below(86_400));
+        let day = self.below(28) + 1;
+        let second = self.below(86_400);
         format!("2026-11-{day:02}T{:02}:{:02}:{:02}Z", second / 3600, second / 60 % 60, second % 60)
     }
 }

@@ -1,5 +1,6 @@
-//! From a snapshot to a cluster that answers: `etcdr drill` beside `etcdutl snapshot restore` and
-//! the start of etcd on what it wrote.
+//! Measures the recovery time from a snapshot to a cluster that serves requests.
+//!
+//! `etcdr drill` is compared with `etcdutl snapshot restore` followed by starting etcd.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,107 +10,127 @@ use anyhow::{Context as _, ensure};
 use etcdr_node::{ClusterOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls};
 use serde_json::{Value, json};
 
-use crate::measure::{goals, measure, median};
-use crate::rebuilding::{Rows, write_snapshot};
-use crate::{Keys, Settings};
+use crate::measure::{check_goals, measure, median};
+use crate::rebuilding::{RecordKind, write_snapshot};
+use crate::{BenchRepository, Settings};
 
-/// Steps of a drill that write the data directories; the members are started after them.
-const RESTORING: [&str; 4] = ["list", "fetch", "write", "prove"];
+/// The drill steps that restore the data directories, before the members are started.
+const RESTORE_STEPS: [&str; 4] = ["list", "fetch", "write", "prove"];
 
-/// Without an etcd that is filled first: the engine writes the snapshot.
-pub(crate) async fn standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
-    let folder = tempfile::tempdir()?;
-    let plain = folder.path().join("plain.db");
+/// Generates a snapshot with the restore engine instead of etcd, and runs the benchmark on it.
+pub(crate) async fn run_standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
+    let temp_dir = tempfile::tempdir()?;
+    let plain_file = temp_dir.path().join("plain.db");
     println!("\n== {megabytes} MB, restored and started ==");
-    write_snapshot(&plain, megabytes, Rows::Pods)?;
-    let keys = Keys::make(settings, folder.path())?;
-    measure(keys.etcdr(settings).args(["snapshot", "import"]).arg(&plain))?;
-    run(settings, &keys, &plain).await
+    write_snapshot(&plain_file, megabytes, RecordKind::Pods)?;
+    let repo = BenchRepository::init(settings, temp_dir.path())?;
+    measure(repo.etcdr(settings).args(["snapshot", "import"]).arg(&plain_file))?;
+    run(settings, &repo, &plain_file).await
 }
 
-/// Interleaved pairs on the same snapshot: the newest of the repository, and its plain file.
-pub(crate) async fn run(settings: &Settings, keys: &Keys, plain: &Path) -> anyhow::Result<Value> {
+/// Alternates between a drill of the latest snapshot in `repo` and a recovery with `etcdutl` from
+/// `plain_file`, which holds the same snapshot.
+pub(crate) async fn run(
+    settings: &Settings,
+    repo: &BenchRepository,
+    plain_file: &Path,
+) -> anyhow::Result<Value> {
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
-    let (mut drills, mut official) = (Vec::new(), Vec::new());
+    let mut drills = Vec::new();
+    let mut etcdutl_runs = Vec::new();
     for _ in 0..settings.rounds {
-        official.push(by_etcdutl(settings, &binary, plain).await?);
-        drills.push(Drill::run(settings, keys)?);
+        etcdutl_runs.push(recover_with_etcdutl(settings, &binary, plain_file).await?);
+        drills.push(DrillTimings::run(settings, repo)?);
     }
-    let of_drills = |part: fn(&Drill) -> f64| median(drills.iter().map(part).collect());
-    let (restore, whole) = (of_drills(|drill| drill.restore), of_drills(|drill| drill.whole));
-    let restore_official = median(official.iter().map(|(restore, _)| *restore).collect());
-    let whole_official = median(official.iter().map(|(_, whole)| *whole).collect());
+
+    let drill_median = |field: fn(&DrillTimings) -> f64| median(drills.iter().map(field).collect());
+    let restore_seconds = drill_median(|drill| drill.restore_seconds);
+    let total_seconds = drill_median(|drill| drill.total_seconds);
+    let etcdutl_restore =
+        median(etcdutl_runs.iter().map(|(restore_seconds, _)| *restore_seconds).collect());
+    let etcdutl_total =
+        median(etcdutl_runs.iter().map(|(_, total_seconds)| *total_seconds).collect());
     #[allow(clippy::cast_precision_loss)]
-    let gigabytes = std::fs::metadata(plain)?.len() as f64 / 1e9;
+    let gigabytes = std::fs::metadata(plain_file)?.len() as f64 / 1e9;
+
     println!(
-        "recovery: etcdutl and etcd      {whole_official:>8.2} s, restore {restore_official:.2}"
+        "recovery: etcdutl and etcd      {etcdutl_total:>8.2} s, restore {etcdutl_restore:.2}"
     );
-    println!("recovery: etcdr drill           {whole:>8.2} s, restore {restore:.2}");
+    println!(
+        "recovery: etcdr drill           {total_seconds:>8.2} s, restore {restore_seconds:.2}"
+    );
+
     let ratios = [
-        ("drill's restore / etcdutl", restore / restore_official, "<= 0.5"),
-        ("drill / etcdutl and etcd", whole / whole_official, "<= 0.7"),
-        ("etcd's start / etcdutl and etcd", (whole - restore) / whole_official, "-"),
-        ("seconds for each GB", whole / gigabytes, "<= 10"),
+        ("drill's restore / etcdutl", restore_seconds / etcdutl_restore, "<= 0.5"),
+        ("drill / etcdutl and etcd", total_seconds / etcdutl_total, "<= 0.7"),
+        ("etcd's start / etcdutl and etcd", (total_seconds - restore_seconds) / etcdutl_total, "-"),
+        ("seconds for each GB", total_seconds / gigabytes, "<= 10"),
     ];
     Ok(json!({
-        "etcdutl_restore_seconds": restore_official,
-        "etcdutl_healthy_seconds": whole_official,
-        "drill_restore_seconds": restore,
-        "drill_healthy_seconds": whole,
+        "etcdutl_restore_seconds": etcdutl_restore,
+        "etcdutl_healthy_seconds": etcdutl_total,
+        "drill_restore_seconds": restore_seconds,
+        "drill_healthy_seconds": total_seconds,
         "drill_steps": drills.iter().map(|drill| &drill.steps).collect::<Vec<_>>(),
-        "ratios": goals(&ratios),
+        "ratios": check_goals(&ratios),
     }))
 }
 
-struct Drill {
-    restore: f64,
-    whole: f64,
+/// The durations that one drill reported.
+struct DrillTimings {
+    restore_seconds: f64,
+    total_seconds: f64,
     steps: Value,
 }
 
-impl Drill {
-    fn run(settings: &Settings, keys: &Keys) -> anyhow::Result<Self> {
+impl DrillTimings {
+    fn run(settings: &Settings, repo: &BenchRepository) -> anyhow::Result<Self> {
         rustix::fs::sync();
-        let mut command = keys.etcdr(settings);
-        command.args(["drill", "latest", "--output", "json", "--sandbox"]).arg(&keys.dir);
+        let mut command = repo.etcdr(settings);
+        command.args(["drill", "latest", "--output", "json", "--sandbox"]).arg(&repo.dir);
         let output = command.env("ETCD_BIN_DIR", &settings.etcd).output()?;
         let report: Value = serde_json::from_slice(&output.stdout).with_context(|| {
             format!("the drill says: {}", String::from_utf8_lossy(&output.stderr))
         })?;
-        let drilled = report.pointer("/scenarios/0").context("a drill without a scenario")?;
-        let whole = drilled["rto_seconds"].as_f64();
-        let whole =
-            whole.with_context(|| format!("no cluster came back: {}", report["summary"]))?;
-        let steps = drilled["steps"].as_array().context("a drill without steps")?;
-        let restoring = steps
+
+        let scenario = report.pointer("/scenarios/0").context("a drill without a scenario")?;
+        let total_seconds = scenario["rto_seconds"].as_f64();
+        let total_seconds = total_seconds
+            .with_context(|| format!("no cluster came back: {}", report["summary"]))?;
+
+        let steps = scenario["steps"].as_array().context("a drill without steps")?;
+        let restore_steps = steps
             .iter()
-            .filter(|step| step["step"].as_str().is_some_and(|name| RESTORING.contains(&name)));
-        let restore = restoring.filter_map(|step| step["seconds"].as_f64()).sum();
-        Ok(Self { restore, whole, steps: drilled["steps"].clone() })
+            .filter(|step| step["step"].as_str().is_some_and(|name| RESTORE_STEPS.contains(&name)));
+        let restore_seconds = restore_steps.filter_map(|step| step["seconds"].as_f64()).sum();
+        Ok(Self { restore_seconds, total_seconds, steps: scenario["steps"].clone() })
     }
 }
 
-/// Seconds of the restore alone, and until the member answers.
-async fn by_etcdutl(
+/// Restores with `etcdutl` and starts etcd. Returns the seconds until the restore finished and the
+/// seconds until the member was ready.
+async fn recover_with_etcdutl(
     settings: &Settings,
     binary: &EtcdBinary,
-    plain: &Path,
+    plain_file: &Path,
 ) -> anyhow::Result<(f64, f64)> {
-    let target = plain.with_file_name("recovered");
+    let target = plain_file.with_file_name("recovered");
     let peer = free_urls(1)?.pop().context("no free port")?;
     let mut restore = Command::new(settings.tool("etcdutl"));
-    restore.args(["snapshot", "restore"]).arg(plain).arg("--data-dir").arg(&target);
+    restore.args(["snapshot", "restore"]).arg(plain_file).arg("--data-dir").arg(&target);
     restore.args(["--name", "m", "--initial-cluster", &format!("m={peer}")]);
     restore.args(["--initial-advertise-peer-urls", &peer]);
+
     rustix::fs::sync();
-    let began = Instant::now();
+    let start = Instant::now();
     measure(&mut restore)?;
-    let restored = began.elapsed().as_secs_f64();
+    let restore_seconds = start.elapsed().as_secs_f64();
     let member = MemberSpec { peer_url: Some(peer), ..MemberSpec::new("m", &target) };
     let cluster = LocalCluster::start(binary, &[member], &ClusterOptions::default()).await?;
-    let healthy = began.elapsed().as_secs_f64();
+    let total_seconds = start.elapsed().as_secs_f64();
+
     ensure!(!cluster.endpoints().is_empty(), "no member");
     cluster.stop().await?;
     std::fs::remove_dir_all(&target)?;
-    Ok((restored, healthy))
+    Ok((restore_seconds, total_seconds))
 }

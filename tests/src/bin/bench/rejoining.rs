@@ -1,5 +1,7 @@
-//! How long a member does not vote after its data directory was deleted: three nodes (`etcdr node`
-//! with `on_data_loss: join`), of which one comes back as a new member.
+//! Measures how long a member takes to become a voter again after losing its data directory.
+//!
+//! The cluster has three supervisors (`etcdr node` with `on_data_loss: join`), one of which rejoins
+//! as a new member.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -12,107 +14,121 @@ use etcdr_tests::node::Node;
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
-use crate::measure::goals;
-use crate::streaming::put_all;
-use crate::{Settings, fill};
+use crate::measure::check_goals;
+use crate::streaming::put_changes;
+use crate::{Settings, fill_with_pods};
 
-/// Longest wait for each step.
-const PATIENCE: Duration = Duration::from_secs(900);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The timeout for each step of the benchmark.
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Entries of its log that etcd keeps after a raft snapshot, and those between two of them here.
-const KEPT_ENTRIES: u64 = 5000;
+/// The number of log entries that etcd retains after a Raft snapshot.
+const RETAINED_RAFT_ENTRIES: u64 = 5000;
+/// The number of log entries between Raft snapshots in the `database` case.
 const SNAPSHOT_COUNT: u64 = 1000;
 
-/// A leader sends its `log` as long as it has all of it, as in a cluster that was just filled. One
-/// that has run for a while sends its `database`.
+/// Runs the benchmark for both ways in which the leader can update a new member.
+///
+/// The leader sends its `log` if the log is still complete, as in a freshly filled cluster. A
+/// leader that has run for longer sends its `database` instead.
 pub(crate) fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<Vec<Value>> {
-    ["log", "database"].into_iter().map(|sent| run_one(settings, megabytes, sent)).collect()
+    ["log", "database"]
+        .into_iter()
+        .map(|transfer| run_in_subprocess(settings, megabytes, transfer))
+        .collect()
 }
 
-/// In a process of its own: the nodes are told by its environment which etcdr they are.
-fn run_one(settings: &Settings, megabytes: u64, sent: &str) -> anyhow::Result<Value> {
-    println!("\n== a member of {megabytes} MB comes back, and the leader sends its {sent} ==");
+/// Runs [`rejoin`] in a child process, because the harness selects the etcdr binary through the
+/// `ETCDR_BIN` environment variable.
+fn run_in_subprocess(settings: &Settings, megabytes: u64, transfer: &str) -> anyhow::Result<Value> {
+    println!("\n== a member of {megabytes} MB comes back, and the leader sends its {transfer} ==");
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["rejoin", &megabytes.to_string(), sent]).env("ETCDR_BIN", &settings.etcdr);
+    command.args(["rejoin", &megabytes.to_string(), transfer]).env("ETCDR_BIN", &settings.etcdr);
     let output = command.output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "the nodes did not come back: {stderr}");
+
     let line = output.stdout.split(|byte| *byte == b'\n').rfind(|line| line.starts_with(b"{"));
-    let mut figures: Value = serde_json::from_slice(line.context("no figures")?)?;
+    let mut results: Value = serde_json::from_slice(line.context("no figures")?)?;
     let [bytes, started, voter] = ["database_bytes", "started_seconds", "voter_again_seconds"]
-        .map(|name| figures[name].as_f64().unwrap_or(f64::NAN));
-    figures["ratios"] = json!(goals(&[
+        .map(|name| results[name].as_f64().unwrap_or(f64::NAN));
+    results["ratios"] = json!(check_goals(&[
         ("seconds until etcd is started", started, "-"),
         ("seconds until it votes", voter, "-"),
         ("seconds for each GB", voter / (bytes / 1e9), "<= 7"),
     ]));
-    Ok(figures)
+    Ok(results)
 }
 
-/// Measures, and prints one line of JSON.
-pub(crate) async fn rejoin(megabytes: u64, sent: &str) -> anyhow::Result<()> {
-    let (place, version) = (Backup::new(), versions::newest());
-    let mut nodes = Node::fleet(&place, version, &["a", "b", "c"]);
+/// Measures one rejoin and prints the result as a line of JSON. `transfer` is `log` or `database`.
+pub(crate) async fn rejoin(megabytes: u64, transfer: &str) -> anyhow::Result<()> {
+    let fixture = Backup::new();
+    let version = versions::newest();
+    let mut nodes = Node::fleet(&fixture, version, &["a", "b", "c"]);
     for node in &mut nodes {
         node.config["node"]["on_data_loss"] = json!("join");
         let flags = &mut node.config["node"]["flags"];
-        // As in production: on the disk, and with room.
+        // Use production settings: fsync enabled and a large quota.
         flags["unsafe-no-fsync"] = json!(false);
         flags["quota-backend-bytes"] = json!(8_i64 << 30);
-        if sent == "database" {
+        if transfer == "database" {
             flags["snapshot-count"] = json!(SNAPSHOT_COUNT);
         }
         node.write();
-        node.start(&place);
+        node.start(&fixture);
     }
-    let client = wait("a leader", async || {
+
+    let client = wait_for("a leader", async || {
         let client = Client::connect(&ConnectOptions::new(&nodes[0].client)).await.ok()?;
         client.current_revision().await.ok().map(|_| client)
     });
     let client = client.await?;
-    fill(&client, megabytes << 20).await?;
-    if sent == "database" {
-        put_all(&client, KEPT_ENTRIES + 2 * SNAPSHOT_COUNT).await?;
+    fill_with_pods(&client, megabytes << 20).await?;
+    if transfer == "database" {
+        put_changes(&client, RETAINED_RAFT_ENTRIES + 2 * SNAPSHOT_COUNT).await?;
     }
-    wait("the member is known", async || nodes[2].state("member.json").exists().then_some(()))
+    wait_for("the member is known", async || nodes[2].state("member.json").exists().then_some(()))
         .await?;
-    let votes = async |wanted: &str| -> Option<MemberId> {
+
+    let voter_id = async |name: &str| -> Option<MemberId> {
         let members = client.member_list(true).await.ok()?;
-        members.iter().find(|one| one.name == wanted && !one.learner).map(|one| one.id)
+        members.iter().find(|member| member.name == name && !member.learner).map(|member| member.id)
     };
-    let before = votes("c").await.context("c does not vote")?;
+    let old_id = voter_id("c").await.context("c does not vote")?;
+
     nodes[2].kill();
     nodes[2].kill_etcd();
     let size = std::fs::metadata(nodes[2].data_dir().join("member/snap/db"))?.len();
     std::fs::remove_dir_all(nodes[2].data_dir())?;
-    // It says that the node runs, which is over.
+    // The stale status file still reports the node as running.
     std::fs::remove_file(nodes[2].state("status.json"))?;
-    let began = Instant::now();
-    nodes[2].start(&place);
-    let running = wait("it has started", async || {
-        (nodes[2].status()["phase"] == "running").then(|| began.elapsed())
+
+    let start = Instant::now();
+    nodes[2].start(&fixture);
+    let time_to_start = wait_for("it has started", async || {
+        (nodes[2].status()["phase"] == "running").then(|| start.elapsed())
     });
-    let running = running.await?;
-    wait("it votes", async || votes("c").await.filter(|id| *id != before)).await?;
-    let figures = json!({
-        "sent": sent,
+    let time_to_start = time_to_start.await?;
+    wait_for("it votes", async || voter_id("c").await.filter(|id| *id != old_id)).await?;
+
+    let results = json!({
+        "sent": transfer,
         "database_bytes": size,
-        "started_seconds": running.as_secs_f64(),
-        "voter_again_seconds": began.elapsed().as_secs_f64(),
+        "started_seconds": time_to_start.as_secs_f64(),
+        "voter_again_seconds": start.elapsed().as_secs_f64(),
     });
-    println!("{figures}");
+    println!("{results}");
     Ok(())
 }
 
-/// Asks again and again until there is an answer.
-async fn wait<T>(what: &str, ask: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
-    let began = Instant::now();
+/// Calls `poll` until it returns a value, or fails after [`STEP_TIMEOUT`].
+async fn wait_for<T>(description: &str, poll: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
+    let start = Instant::now();
     loop {
-        if let Some(answer) = ask().await {
-            return Ok(answer);
+        if let Some(value) = poll().await {
+            return Ok(value);
         }
-        ensure!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        ensure!(start.elapsed() < STEP_TIMEOUT, "not within {STEP_TIMEOUT:?}: {description}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,10 +1,11 @@
-//! From a snapshot and the changes after it to a data directory of the newest moment; beside it,
-//! the same changes given to an etcd again, which is how a moment is built where no tool can do it
-//! without one.
+//! Measures point-in-time recovery from a snapshot and the changes archived after it.
 //!
-//! The price of the changes is what the moment takes more than the snapshot alone. It is told of
-//! the replay, which writes the database of the moment, and of the whole restore, which checks all
-//! rows, too. A snapshot of that moment is restored as well: it has as many rows to check.
+//! The baseline sends the same changes to a running etcd, as a tool without an offline replay must.
+//!
+//! The cost of the changes is the extra time that the latest recovery point takes over the snapshot
+//! alone. It is reported for the replay, which only writes the database, and for the whole restore,
+//! which also checks every record. A snapshot of the same recovery point is restored for
+//! comparison, because it has the same number of records to check.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,25 +24,24 @@ use etcdr_schemas::io::Hidden;
 use etcdr_schemas::report::History;
 use serde_json::{Value, json};
 
-use crate::measure::{Samples, goals, measure};
-use crate::streaming::{put_all, value_size};
-use crate::{Keys, Settings, start};
+use crate::measure::{Samples, check_goals, measure};
+use crate::streaming::{put_changes, value_size};
+use crate::{BenchRepository, Settings, start_etcd};
 
-/// What of the history is kept, and the most seconds of a processor that the replay of a million
-/// changes of 400 bytes may take.
-const WAYS: [(&str, f64); 2] = [("current", 1.6), ("all", 0.8)];
-/// One in so many changes is given to an etcd again.
-const PART: u64 = 10;
+/// Each `--history` mode, with its goal for the CPU seconds to replay a million 400-byte changes.
+const HISTORY_MODES: [(&str, f64); 2] = [("current", 1.6), ("all", 0.8)];
+/// The baseline sends only one in this many changes to etcd, and extrapolates the time.
+const BASELINE_DIVISOR: u64 = 10;
 
-/// `changes` are those after the newest snapshot.
+/// Runs the benchmark. `changes` is the number of changes archived after the latest snapshot.
 #[allow(clippy::cast_precision_loss)]
 pub(crate) async fn run(
     settings: &Settings,
-    keys: &Keys,
-    folder: &Path,
+    repo: &BenchRepository,
+    dir: &Path,
     changes: u64,
 ) -> anyhow::Result<Value> {
-    let target = folder.join("restored");
+    let target = dir.join("restored");
     let mut samples = [
         (Samples::new("latest, --history current"), "latest", "current"),
         (Samples::new("now, --history current"), "now", "current"),
@@ -52,82 +52,97 @@ pub(crate) async fn run(
         (Samples::new("folded, --history current"), "latest", "current"),
         (Samples::new("folded, --history all"), "latest", "all"),
     ];
-    restore(settings, keys, &target, &mut samples)?;
-    measure(keys.etcdr(settings).args(["stream", "fold", "now"]))?;
-    restore(settings, keys, &target, &mut folded)?;
+
+    measure_restores(settings, repo, &target, &mut samples)?;
+    measure(repo.etcdr(settings).args(["stream", "fold", "now"]))?;
+    measure_restores(settings, repo, &target, &mut folded)?;
+
     let size = changes * value_size()? as u64;
     samples.iter().chain(&folded).for_each(|(samples, ..)| samples.print(size));
+
     let millions = changes as f64 / 1e6;
     let mut ratios = Vec::new();
-    for ((history, wanted), pair) in WAYS.iter().zip(samples.chunks_exact(2)) {
-        let [(snapshot, ..), (moment, ..)] = pair else { continue };
-        let replayed =
-            [replayed(settings, keys, "base", history)?, replayed(settings, keys, "now", history)?];
-        for (work, [before, after], wanted) in [
-            ("replay", [&replayed[0], &replayed[1]], format!("<= {wanted}")),
-            ("restore", [snapshot, moment], "<= 1.6".to_owned()),
+    for ((history, goal), pair) in HISTORY_MODES.iter().zip(samples.chunks_exact(2)) {
+        let [(snapshot, ..), (recovery_point, ..)] = pair else { continue };
+        let base_replay = measure_replay(settings, repo, "base", history)?;
+        let full_replay = measure_replay(settings, repo, "now", history)?;
+        for (work, [before, after], goal) in [
+            ("replay", [&base_replay, &full_replay], format!("<= {goal}")),
+            ("restore", [snapshot, recovery_point], "<= 1.6".to_owned()),
         ] {
             let cost = before.cpu_seconds().zip(after.cpu_seconds());
             let cost = cost.map(|(before, after)| (after - before) / millions);
             let cost = cost.context("no processor time")?;
             let name = format!("{work} cpu s/million, {history}");
-            ratios.extend(goals(&[(&name, cost, &wanted)]));
+            ratios.extend(check_goals(&[(&name, cost, &goal)]));
         }
     }
-    let again = by_etcd(settings, keys, &target, changes / PART).await? * PART as f64;
-    println!("{:<28} {again:>8.2} s   for all, measured with a part", "through etcd's client");
+
+    let etcd_seconds = time_puts_through_etcd(settings, repo, &target, changes / BASELINE_DIVISOR)
+        .await?
+        * BASELINE_DIVISOR as f64;
+    println!(
+        "{:<28} {etcd_seconds:>8.2} s   for all, measured with a part",
+        "through etcd's client"
+    );
+    let samples: Vec<_> = samples.into_iter().chain(folded).map(|case| case.0.to_json()).collect();
     Ok(json!({
-        "samples": samples.into_iter().chain(folded).map(|one| one.0.json()).collect::<Vec<_>>(),
+        "samples": samples,
         "ratios": ratios,
-        "through_etcd_seconds": again,
+        "through_etcd_seconds": etcd_seconds,
     }))
 }
 
-/// Replays a moment as a whole process: `now`, or the snapshot that it begins with.
-fn replayed(
+/// Measures [`replay`] in a child process.
+fn measure_replay(
     settings: &Settings,
-    keys: &Keys,
+    repo: &BenchRepository,
     name: &str,
     history: &str,
 ) -> anyhow::Result<Samples> {
     let mut samples = Samples::new("replay");
     for _ in 0..settings.rounds {
         let mut replay = Command::new(std::env::current_exe()?);
-        samples.push(measure(replay.arg("replay").arg(&keys.dir).args([name, history]))?);
+        samples.push(measure(replay.arg("replay").arg(&repo.dir).args([name, history]))?);
     }
     Ok(samples)
 }
 
-/// What that process does. Nothing stays.
+/// Rebuilds the database at a recovery point and discards it. `name` is `now` for the latest
+/// recovery point, or `base` for the snapshot that it builds on.
 pub(crate) async fn replay(dir: &Path, name: &str, history: &str) -> anyhow::Result<()> {
     let location = format!("file://{}", dir.join("repository").display()).parse()?;
     let repository = Repository::open(&location, &StoreOptions::default()).await?;
     let identities = Identities::read(&[dir.join("keys/identity.txt")])?;
-    let (cluster, now) = (ClusterName::default(), Utc::now());
+    let cluster = ClusterName::default();
+    let now = Utc::now();
     let finder = Finder::new(&repository, &cluster, &identities, now);
-    let mut found = finder.find(MomentName::Now, None).await?.context("nothing is archived")?;
+
+    let mut recovery_point =
+        finder.find(MomentName::Now, None).await?.context("nothing is archived")?;
     if name == "base" {
-        let base = MomentName::Revision(found.base.revision());
-        found = finder.find(base, None).await?.context("nothing is archived")?;
+        let base = MomentName::Revision(recovery_point.base.revision());
+        recovery_point = finder.find(base, None).await?.context("nothing is archived")?;
     }
+
     let history = if history == "all" { History::All } else { History::Current };
     let file = OutFile::create(&dir.join("moment.db"))?;
-    finder.write(&found, history, file, Arc::new(Hidden)).await?;
+    finder.write(&recovery_point, history, file, Arc::new(Hidden)).await?;
     Ok(())
 }
 
-/// What is restored, and what of its history is kept.
-type Case = (Samples, &'static str, &'static str);
+/// The samples, the name of the recovery point and the `--history` mode of one restore benchmark.
+type RestoreCase = (Samples, &'static str, &'static str);
 
-fn restore(
+fn measure_restores(
     settings: &Settings,
-    keys: &Keys,
+    repo: &BenchRepository,
     target: &Path,
-    cases: &mut [Case],
+    cases: &mut [RestoreCase],
 ) -> anyhow::Result<()> {
     for _ in 0..settings.rounds {
         for (samples, source, history) in &mut *cases {
-            let mut restore = keys.etcdr(settings);
+            let mut restore = repo.etcdr(settings);
             restore.args(["restore", source, "--history", history, "--name", "m", "--data-dir"]);
             samples.push(measure(restore.arg(target))?);
             std::fs::remove_dir_all(target)?;
@@ -136,20 +151,23 @@ fn restore(
     Ok(())
 }
 
-/// Seconds in which an etcd that runs on the restored snapshot takes so many changes.
-async fn by_etcd(
+/// Starts etcd on the restored snapshot, and returns the seconds that it takes to apply `changes`
+/// puts.
+async fn time_puts_through_etcd(
     settings: &Settings,
-    keys: &Keys,
+    repo: &BenchRepository,
     target: &Path,
     changes: u64,
 ) -> anyhow::Result<f64> {
-    let mut restore = keys.etcdr(settings);
+    let mut restore = repo.etcdr(settings);
     measure(restore.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(target))?;
+
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
-    let cluster = start(&binary, target).await?;
+    let cluster = start_etcd(&binary, target).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    let began = Instant::now();
-    put_all(&client, changes).await?;
-    Ok(began.elapsed().as_secs_f64())
+
+    let start = Instant::now();
+    put_changes(&client, changes).await?;
+    Ok(start.elapsed().as_secs_f64())
 }

@@ -1,4 +1,4 @@
-//! `undelete` of a namespace with 2,000 objects, in a cluster of 100,000.
+//! Measures `undelete` for a namespace with 2,000 objects in a cluster with 100,000 objects.
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -6,32 +6,33 @@ use etcdr_node::{Client, ConnectOptions, EtcdBinary};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 
-use crate::measure::{Samples, goals, measure};
-use crate::{Keys, Settings, start};
+use crate::measure::{Samples, check_goals, measure};
+use crate::{BenchRepository, Settings, start_etcd};
 
 const NAMESPACES: usize = 50;
 const OBJECTS_PER_NAMESPACE: usize = 2000;
-/// The kinds repeat in this order. Each Secret is owned by the Deployment before it.
+/// The key directories of the resource kinds, which the objects cycle through. Each Secret is owned
+/// by the preceding Deployment.
 const DIRECTORIES: [&str; 5] =
     ["deployments", "secrets", "services/specs", "configmaps", "serviceaccounts"];
 
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
-    let folder = tempfile::tempdir()?;
+    let temp_dir = tempfile::tempdir()?;
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
-    let cluster = start(&binary, &folder.path().join("source")).await?;
+    let cluster = start_etcd(&binary, &temp_dir.path().join("source")).await?;
     let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
     let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
-    fill(&client).await?;
+    fill_namespaces(&client).await?;
 
-    let keys = Keys::make(settings, folder.path())?;
-    measure(keys.etcdr(settings).args(["snapshot", "save", "--endpoints", &endpoint]))?;
+    let repo = BenchRepository::init(settings, temp_dir.path())?;
+    measure(repo.etcdr(settings).args(["snapshot", "save", "--endpoints", &endpoint]))?;
     let database_bytes = client.status().await?.db_size;
 
     let mut samples = Samples::new("etcdr undelete -n");
     delete_namespace(&client).await?;
     for _ in 0..settings.rounds {
-        let mut command = keys.etcdr(settings);
-        command.env("XDG_STATE_HOME", folder.path());
+        let mut command = repo.etcdr(settings);
+        command.env("XDG_STATE_HOME", temp_dir.path());
         command.args(["undelete", "-n", "team-0", "--yes", "--watch=0s", "--endpoints", &endpoint]);
         samples.push(measure(&mut command)?);
 
@@ -40,14 +41,14 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
     }
 
     samples.print(database_bytes);
-    let figures = [
+    let results = [
         ("undelete seconds", samples.median(), "<= 5"),
         ("undelete MiB", samples.peak_mib().unwrap_or(f64::NAN), "<= 128"),
     ];
-    Ok(json!({"samples": samples.json(), "goals": goals(&figures)}))
+    Ok(json!({"samples": samples.to_json(), "goals": check_goals(&results)}))
 }
 
-async fn fill(client: &Client) -> anyhow::Result<()> {
+async fn fill_namespaces(client: &Client) -> anyhow::Result<()> {
     const PER_TRANSACTION: usize = 100;
     let writer = client.writer();
     let names = (0..NAMESPACES).map(|number| format!("team-{number}"));
@@ -58,12 +59,13 @@ async fn fill(client: &Client) -> anyhow::Result<()> {
     writer.txn_put(names.chain(["kube-system".to_owned()]).map(namespace), 0).await?;
 
     let starts = (0..NAMESPACES * OBJECTS_PER_NAMESPACE).step_by(PER_TRANSACTION);
-    let puts = starts.map(|start| writer.txn_put((start..start + PER_TRANSACTION).map(object), 0));
+    let puts = starts
+        .map(|start| writer.txn_put((start..start + PER_TRANSACTION).map(generate_object), 0));
     stream::iter(puts).buffer_unordered(8).try_collect::<Vec<_>>().await?;
     Ok(())
 }
 
-fn object(number: usize) -> (Bytes, Bytes) {
+fn generate_object(number: usize) -> (Bytes, Bytes) {
     let directory = DIRECTORIES[number % DIRECTORIES.len()];
     let mut value = json!({"metadata": {"uid": number.to_string()}, "data": "x".repeat(1000)});
     if directory == "secrets" {
@@ -79,7 +81,7 @@ fn object(number: usize) -> (Bytes, Bytes) {
     (key.into(), value.to_string().into())
 }
 
-/// Returns the number of objects that were in the namespace.
+/// Deletes the namespace `team-0`, and returns the number of objects that it contained.
 async fn delete_namespace(client: &Client) -> anyhow::Result<u64> {
     let writer = client.writer();
     let mut count = 0;
