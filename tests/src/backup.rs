@@ -1,4 +1,4 @@
-//! A user's working place: the `etcdr` binary, a repository, keys, and room for files.
+//! The main test fixture, which runs `etcdr` with its own directory, keys and repository.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,44 +12,49 @@ use tempfile::TempDir;
 use crate::etcd::Cluster;
 use crate::process::{self, Running, Said, finish};
 
-/// Path of the binary under test: `ETCDR_BIN`, or built now, in the target directory and profile
-/// that the tests themselves were built in.
+/// Returns the path of the binary under test.
+///
+/// Unless `ETCDR_BIN` is set, the first call builds the binary with the same target directory and
+/// profile as the tests.
 ///
 /// # Panics
-/// When it cannot be built.
+/// Panics if the binary cannot be built.
 #[must_use]
 pub fn etcdr() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| match std::env::var_os("ETCDR_BIN") {
         Some(path) => PathBuf::from(path),
-        None => build(),
+        None => build_binary(),
     })
 }
 
-fn build() -> PathBuf {
-    // …/<target>/<profile>/deps/<test>, or a program beside `deps`.
-    let test = std::env::current_exe().expect("the path of this test");
-    let profile = test.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
-    let profile = profile.expect("a profile directory");
-    let target = profile.parent().expect("a target directory");
+fn build_binary() -> PathBuf {
+    // A test runs from `<target>/<profile>/deps`, and the benchmark from `<target>/<profile>`.
+    let current_exe = std::env::current_exe().expect("the path of this test");
+    let profile_dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
+    let profile_dir = profile_dir.expect("a profile directory");
+    let target_dir = profile_dir.parent().expect("a target directory");
+
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = process::command(cargo);
-    // cargo finds its toolchain through these variables.
+    // Cargo needs these variables to find its toolchain.
     build.envs(std::env::vars_os().filter(|(name, _)| {
         let name = name.to_string_lossy();
         name == "HOME" || name.starts_with("CARGO_HOME") || name.starts_with("RUSTUP")
     }));
     build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-    // `--workspace` chooses features as `cargo test --workspace` did, so that little is built
-    // again.
-    build.args(["build", "--quiet", "--workspace", "--bin", "etcdr", "--target-dir"]).arg(target);
-    build.args(["--profile", if profile.ends_with("release") { "release" } else { "test" }]);
+
+    // `--workspace` selects the same features as `cargo test --workspace`, to avoid rebuilds.
+    build.args(["build", "--quiet", "--workspace", "--bin", "etcdr", "--target-dir"]);
+    build.arg(target_dir);
+    build.args(["--profile", if profile_dir.ends_with("release") { "release" } else { "test" }]);
+
     let status = build.status().expect("cargo can be run");
     assert!(status.success(), "cargo could not build the etcdr binary");
-    profile.join("etcdr")
+    profile_dir.join("etcdr")
 }
 
-/// A place to work in; removed when dropped.
+/// A temporary directory with keys and an environment for running `etcdr`. Removed on drop.
 #[derive(Debug)]
 pub struct Backup {
     dir: TempDir,
@@ -59,58 +64,61 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// A place with keys and no repository yet.
+    /// Creates a fixture with keys but without a repository.
     ///
     /// # Panics
-    /// When keys cannot be made.
+    /// Panics if the keys cannot be generated.
     #[must_use]
     pub fn without_repository() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let repository = format!("file://{}/repository", dir.path().display());
-        let mut place = Self { dir, env: Vec::new(), repository: repository.clone() };
-        let keys = place.path("keys");
-        place.run(&["keygen", "--dir", &keys]).ok();
-        place.set("ETCDR_REPOSITORY", &repository);
-        place.set("ETCDR_IDENTITY", &format!("{keys}/identity.txt"));
-        place
+        let mut fixture = Self { dir, env: Vec::new(), repository: repository.clone() };
+
+        let keys_dir = fixture.path("keys");
+        fixture.run(&["keygen", "--dir", &keys_dir]).ok();
+        fixture.set("ETCDR_REPOSITORY", &repository);
+        fixture.set("ETCDR_IDENTITY", &format!("{keys_dir}/identity.txt"));
+        fixture
     }
 
-    /// A place with keys and an encrypted local repository.
+    /// Creates a fixture with keys and an encrypted local repository.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// Panics if the keys or the repository cannot be created.
     #[must_use]
     pub fn new() -> Self {
-        let place = Self::without_repository();
-        place.init();
-        place
+        let fixture = Self::without_repository();
+        fixture.init_repository();
+        fixture
     }
 
-    /// A place with keys whose encrypted repository is at this URL.
+    /// Creates a fixture with keys and an encrypted repository at `url`. Every command runs with
+    /// the variables in `env`.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// Panics if the keys or the repository cannot be created.
     #[must_use]
     pub fn at(url: &str, env: &[(&str, String)]) -> Self {
-        let mut place = Self::without_repository();
-        url.clone_into(&mut place.repository);
-        place.set("ETCDR_REPOSITORY", url);
+        let mut fixture = Self::without_repository();
+        url.clone_into(&mut fixture.repository);
+        fixture.set("ETCDR_REPOSITORY", url);
         for (name, value) in env {
-            place.set(name, value);
+            fixture.set(name, value);
         }
-        place.init();
-        place
+
+        fixture.init_repository();
+        fixture
     }
 
-    fn init(&self) {
+    fn init_repository(&self) {
         let recipient = self.recipient();
         self.run(&["init", "--recipient", &recipient]).ok();
     }
 
-    /// The public key that images are encrypted to.
+    /// Returns the public key that snapshots are encrypted to.
     ///
     /// # Panics
-    /// When its file is missing.
+    /// Panics if `keys/recipient.txt` is missing.
     #[must_use]
     pub fn recipient(&self) -> String {
         let text = std::fs::read_to_string(self.path("keys/recipient.txt")).expect("recipient.txt");
@@ -118,18 +126,18 @@ impl Backup {
         line.trim().to_owned()
     }
 
-    /// Sets an environment variable for every command from now on.
+    /// Sets an environment variable for all later commands.
     pub fn set(&mut self, name: &str, value: &str) {
         self.unset(name);
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
-    /// Removes an environment variable.
+    /// Removes an environment variable for all later commands.
     pub fn unset(&mut self, name: &str) {
-        self.env.retain(|(known, _)| known != name);
+        self.env.retain(|(existing, _)| existing != name);
     }
 
-    /// Commands speak to this cluster from now on.
+    /// Points all later commands at `cluster`, using its credentials if it has any.
     pub fn watch(&mut self, cluster: &Cluster) {
         self.set("ETCDCTL_ENDPOINTS", &cluster.endpoints.join(","));
         if let Some(user) = cluster.user() {
@@ -137,19 +145,19 @@ impl Backup {
         }
     }
 
-    /// A path under this place.
+    /// Returns the path of `name` in the fixture's directory.
     #[must_use]
     pub fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
 
-    /// The directory itself.
+    /// Returns the fixture's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The command `etcdr` with these arguments, not yet run.
+    /// Builds an `etcdr` command with these arguments, without running it.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = process::command(etcdr());
@@ -159,24 +167,24 @@ impl Backup {
         command
     }
 
-    /// Runs `etcdr` to its end.
+    /// Runs `etcdr` to completion.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> Said {
         finish(&mut self.command(args), &[])
     }
 
-    /// Runs it with JSON output, successfully, and checks what it prints against the committed
-    /// schema.
+    /// Runs `etcdr` with JSON output and returns the report, validated against its schema.
     ///
     /// # Panics
-    /// When it fails or prints something else.
+    /// Panics if the exit code is neither 0 nor 3 (warnings), or if the report is invalid.
     #[track_caller]
     pub fn json(&self, args: &[&str]) -> Value {
-        let said = self.run(&[args, &["--output", "json"]].concat());
-        let said = if said.code == 3 { said } else { said.ok() };
-        let value = said.json();
-        assert_valid(&value);
-        value
+        let output = self.run(&[args, &["--output", "json"]].concat());
+        let output = if output.code == 3 { output } else { output.ok() };
+
+        let report = output.json();
+        assert_valid(&report);
+        report
     }
 
     /// Starts `etcdr` in the background.
@@ -186,32 +194,36 @@ impl Backup {
         Running::start(&mut self.command(args), &log)
     }
 
-    /// Saves a snapshot and returns its id.
+    /// Saves a snapshot and returns its ID.
     ///
     /// # Panics
-    /// When that fails, or stdout is anything but the id.
+    /// Panics if the save fails or prints anything other than the ID on stdout.
     #[track_caller]
     pub fn save(&self) -> String {
-        let said = self.run(&["snapshot", "save"]).ok();
-        let id = said.stdout_text().trim().to_owned();
+        let output = self.run(&["snapshot", "save"]).ok();
+        let id = output.stdout_text().trim().to_owned();
         assert!(id.parse::<etcdr_schemas::SnapshotId>().is_ok(), "not an id: {id:?}");
         id
     }
 
-    /// Ids of all snapshots, newest first; none of the manifests may be unusable.
+    /// Returns the IDs of all snapshots, newest first.
     ///
     /// # Panics
-    /// When they cannot be listed.
+    /// Panics if the listing fails or reports an unusable manifest.
     #[must_use]
     #[track_caller]
     pub fn ids(&self) -> Vec<String> {
         let list = self.json(&["snapshot", "list"]);
         assert_eq!(list["unusable"].as_array().map(Vec::len), Some(0), "{list}");
-        let rows = list["snapshots"].as_array().expect("snapshots");
-        rows.iter().map(|row| row["id"].as_str().expect("an id").to_owned()).collect()
+
+        let snapshots = list["snapshots"].as_array().expect("snapshots");
+        snapshots
+            .iter()
+            .map(|snapshot| snapshot["id"].as_str().expect("an id").to_owned())
+            .collect()
     }
 
-    /// Every file of a local repository, as paths under its root.
+    /// Returns the keys of all objects in a local repository.
     #[must_use]
     pub fn objects(&self) -> Vec<String> {
         let mut files = files_under(Path::new(self.repository.trim_start_matches("file://")));
@@ -219,7 +231,7 @@ impl Backup {
         files
     }
 
-    /// The file of an object in a local repository.
+    /// Returns the path of the file that stores an object in a local repository.
     #[must_use]
     pub fn object(&self, key: &str) -> PathBuf {
         Path::new(self.repository.trim_start_matches("file://")).join(key)
@@ -232,29 +244,30 @@ impl Default for Backup {
     }
 }
 
-/// Every file under a directory, as sorted relative paths.
+/// Returns the sorted relative paths of all files under `root`, recursively.
 #[must_use]
 pub fn files_under(root: &Path) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut open = vec![root.to_owned()];
-    while let Some(dir) = open.pop() {
+    let mut files = Vec::new();
+    let mut pending_dirs = vec![root.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             let path = entry.path();
             if path.is_dir() {
-                open.push(path);
+                pending_dirs.push(path);
             } else if let Ok(name) = path.strip_prefix(root) {
-                found.push(name.display().to_string());
+                files.push(name.display().to_string());
             }
         }
     }
-    found.sort();
-    found
+
+    files.sort();
+    files
 }
 
-/// Fails unless the report matches its committed JSON Schema.
+/// Asserts that `report` matches its committed JSON Schema.
 ///
 /// # Panics
-/// When it is not.
+/// Panics if the report does not name a schema or does not match it.
 #[track_caller]
 pub fn assert_valid(report: &Value) {
     let name = report["schema"].as_str().unwrap_or_else(|| panic!("no schema in {report}"));
@@ -263,18 +276,20 @@ pub fn assert_valid(report: &Value) {
     assert!(errors.is_empty(), "{name}: {errors:?}\n{report}");
 }
 
-/// Returns the compiled schema of this name. Tests poll reports, and compiling is slow.
+/// Returns the validator for the schema `name`. Validators are cached, because compiling a schema
+/// is slow and tests poll reports.
 fn validator(name: &str) -> Arc<Validator> {
     static COMPILED: Mutex<BTreeMap<String, Arc<Validator>>> = Mutex::new(BTreeMap::new());
 
     let compile = || {
         let parts: Vec<_> = name.split('/').collect();
-        let [_, thing, version] = parts.as_slice() else { panic!("not a schema's name: {name}") };
-        let file = format!("{}/../schemas/json/{thing}.{version}.json", env!("CARGO_MANIFEST_DIR"));
+        let [_, kind, version] = parts.as_slice() else { panic!("not a schema's name: {name}") };
+        let file = format!("{}/../schemas/json/{kind}.{version}.json", env!("CARGO_MANIFEST_DIR"));
         let text = std::fs::read(&file).unwrap_or_else(|error| panic!("{file}: {error}"));
         let schema: Value = serde_json::from_slice(&text).expect("a schema is JSON");
         Arc::new(jsonschema::validator_for(&schema).expect("a schema is valid"))
     };
+
     let mut compiled = COMPILED.lock().unwrap_or_else(PoisonError::into_inner);
     Arc::clone(compiled.entry(name.to_owned()).or_insert_with(compile))
 }

@@ -1,4 +1,4 @@
-//! Real etcd clusters on free ports, asked through their own `etcdctl`.
+//! Real etcd clusters that run on free ports and are queried with the matching `etcdctl`.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -15,18 +15,19 @@ use crate::certs::Certs;
 use crate::process::{Running, Said, command, finish};
 use crate::versions::EtcdVersion;
 
-/// A port that nobody listens on, below the range that outgoing connections take theirs from.
+/// Returns an unused TCP port below the ephemeral range that outgoing connections use.
 ///
 /// # Panics
-/// When there is none.
+/// Panics if no port is free.
 #[must_use]
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Test binaries run side by side: each begins somewhere else.
+    static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
+
+    // Test binaries run in parallel, so each process starts at a different port.
     let start = u64::from(std::process::id()) * 7919 % 20_000;
     for _ in 0..20_000 {
-        let step = u64::from(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(10_000 + (start + step) % 20_000).expect("below 30000");
+        let offset = u64::from(NEXT_OFFSET.fetch_add(1, Ordering::Relaxed));
+        let port = u16::try_from(10_000 + (start + offset) % 20_000).expect("below 30000");
         if can_bind(port) {
             return port;
         }
@@ -34,42 +35,47 @@ pub fn free_port() -> u16 {
     panic!("no free port");
 }
 
-/// Binds the port without listening on it.
+/// Returns `true` if the port can be bound.
 ///
-/// A child process that another thread starts at this instant holds a copy of the socket until it
-/// calls `exec`. A listening copy would keep the real server from binding the port, and would
-/// accept a test's first connection only to reset it.
+/// The socket must not listen. If another thread forks at this instant, the child holds a copy of
+/// the socket until it calls `exec`. A listening copy would keep the real server from binding the
+/// port, and would accept a test's first connection only to reset it.
 fn can_bind(port: u16) -> bool {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("SO_REUSEADDR");
     socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
 }
 
-/// Extra settings of a cluster.
+/// Optional settings for a test cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Extra {
-    /// More flags for each etcd.
+    /// Additional flags for each etcd server.
     pub server_args: Vec<String>,
-    /// Whether clients speak TLS.
+    /// Whether clients connect over TLS.
     pub tls: bool,
-    /// More flags for `etcdctl`.
+    /// Additional flags for `etcdctl`.
     pub client_args: Vec<String>,
 }
 
 impl Extra {
-    /// Clients must show a certificate of the CA.
+    /// Returns settings that require clients to present a certificate issued by the CA of `certs`.
     #[must_use]
     pub fn mutual_tls(certs: &Certs) -> Self {
-        let flags = |rows: &[(&str, &Path)]| {
-            rows.iter().map(|(flag, path)| format!("{flag}={}", path.display())).collect::<Vec<_>>()
+        let format_flags = |options: &[(&str, &Path)]| {
+            options
+                .iter()
+                .map(|(flag, path)| format!("{flag}={}", path.display()))
+                .collect::<Vec<_>>()
         };
-        let mut server_args = flags(&[
+
+        let mut server_args = format_flags(&[
             ("--cert-file", &certs.server.cert),
             ("--key-file", &certs.server.key),
             ("--trusted-ca-file", &certs.ca),
         ]);
         server_args.push("--client-cert-auth".to_owned());
-        let client_args = flags(&[
+
+        let client_args = format_flags(&[
             ("--cacert", &certs.ca),
             ("--cert", &certs.client.cert),
             ("--key", &certs.client.key),
@@ -78,21 +84,21 @@ impl Extra {
     }
 }
 
-/// A member to start.
+/// The name, peer URL and directories of a member to start.
 #[derive(Debug, Clone)]
 pub struct MemberAt {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its peer URL.
+    /// The member's peer URL.
     pub peer: String,
-    /// Its data directory; made by etcd when missing.
+    /// The data directory, which etcd creates if it is missing.
     pub data_dir: PathBuf,
-    /// Its WAL directory when outside.
+    /// The WAL directory, or `None` to keep the WAL in the data directory.
     pub wal_dir: Option<PathBuf>,
 }
 
 impl MemberAt {
-    /// A member of that name on a free peer port.
+    /// Creates a member configuration with a free peer port.
     #[must_use]
     pub fn new(name: &str, data_dir: PathBuf) -> Self {
         let peer = format!("http://127.0.0.1:{}", free_port());
@@ -100,78 +106,85 @@ impl MemberAt {
     }
 }
 
-/// The text of `--initial-cluster` for these members.
+/// Returns the value of `--initial-cluster` for these members.
 #[must_use]
 pub fn initial_cluster(members: &[MemberAt]) -> String {
-    members.iter().map(|m| format!("{}={}", m.name, m.peer)).collect::<Vec<_>>().join(",")
+    members
+        .iter()
+        .map(|member| format!("{}={}", member.name, member.peer))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
-/// A running cluster; dropping it kills its members.
+/// A running etcd cluster. Dropping it kills its members.
 #[derive(Debug)]
 pub struct Cluster {
-    /// What it runs.
+    /// The etcd version that the members run.
     pub version: EtcdVersion,
-    /// Its client endpoints, one a member.
+    /// The client endpoint of each member.
     pub endpoints: Vec<String>,
-    /// Its members.
+    /// The configuration of each member, in the same order as `endpoints`.
     pub members: Vec<MemberAt>,
     processes: Vec<Running>,
-    extra: Extra,
+    settings: Extra,
     user: Option<String>,
-    logs: TempDir,
+    log_dir: TempDir,
 }
 
 impl Cluster {
-    /// A new, empty cluster of `count` members under `dir`.
+    /// Starts an empty cluster of `count` members, with data directories under `dir`.
     ///
     /// # Panics
-    /// When it does not become ready.
+    /// Panics if the cluster does not become ready.
     #[must_use]
     pub fn new(version: &EtcdVersion, count: usize, dir: &Path) -> Self {
         Self::new_with(version, count, dir, Extra::default())
     }
 
-    /// Starts a cluster with more settings.
+    /// Starts an empty cluster of `count` members with custom settings.
     ///
     /// # Panics
-    /// When it does not become ready.
+    /// Panics if the cluster does not become ready.
     #[must_use]
-    pub fn new_with(version: &EtcdVersion, count: usize, dir: &Path, extra: Extra) -> Self {
+    pub fn new_with(version: &EtcdVersion, count: usize, dir: &Path, settings: Extra) -> Self {
         let members: Vec<_> = (0..count)
-            .map(|n| MemberAt::new(&format!("m{n}"), dir.join(format!("m{n}.etcd"))))
+            .map(|index| MemberAt::new(&format!("m{index}"), dir.join(format!("m{index}.etcd"))))
             .collect();
-        Self::boot(version, members, extra)
+        Self::boot(version, members, settings)
     }
 
-    /// Starts members on the data directories that they name, and waits for a leader and answers.
+    /// Starts the members on their data directories, and waits until each member serves reads.
     ///
     /// # Panics
-    /// When they do not.
+    /// Panics if the cluster does not become ready.
     #[must_use]
-    pub fn boot(version: &EtcdVersion, members: Vec<MemberAt>, extra: Extra) -> Self {
-        let logs = tempfile::tempdir().expect("a temporary directory");
+    pub fn boot(version: &EtcdVersion, members: Vec<MemberAt>, settings: Extra) -> Self {
+        let log_dir = tempfile::tempdir().expect("a temporary directory");
         let mut cluster = Self {
             version: version.clone(),
             endpoints: Vec::new(),
             members,
             processes: Vec::new(),
-            extra,
+            settings,
             user: None,
-            logs,
+            log_dir,
         };
-        for number in 0..cluster.members.len() {
-            cluster.start(number);
+
+        for index in 0..cluster.members.len() {
+            cluster.spawn_member(index);
         }
-        cluster.wait_ready();
+        cluster.wait_until_ready();
         cluster
     }
 
-    fn start(&mut self, number: usize) {
-        let member = &self.members[number];
-        let scheme = if self.extra.tls { "https" } else { "http" };
-        // One that was there before is found where it was.
-        let known = self.endpoints.get(number).cloned();
-        let client = known.unwrap_or_else(|| format!("{scheme}://127.0.0.1:{}", free_port()));
+    fn spawn_member(&mut self, index: usize) {
+        let member = &self.members[index];
+        let scheme = if self.settings.tls { "https" } else { "http" };
+        // A restarted member keeps its endpoint.
+        let previous_url = self.endpoints.get(index).cloned();
+        let client_url =
+            previous_url.unwrap_or_else(|| format!("{scheme}://127.0.0.1:{}", free_port()));
+
         let mut etcd = command(self.version.tool("etcd"));
         etcd.args(["--name", &member.name, "--initial-cluster", &initial_cluster(&self.members)]);
         etcd.arg("--data-dir").arg(&member.data_dir);
@@ -181,140 +194,152 @@ impl Cluster {
             "--initial-advertise-peer-urls",
             &member.peer,
         ]);
-        etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        // A test cluster has nothing to lose, and elections need not be patient on one machine.
+        etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
+
+        // Test data need not be durable.
         etcd.arg("--unsafe-no-fsync");
         // At the default cost, one login takes over a second on a busy host.
         etcd.arg("--bcrypt-cost=4");
+        // A single member has no peers to wait for, so it can elect itself sooner.
         if self.members.len() == 1 {
             etcd.args(["--heartbeat-interval", "20", "--election-timeout", "200"]);
         }
         if let Some(wal) = &member.wal_dir {
             etcd.arg("--wal-dir").arg(wal);
         }
-        etcd.args(&self.extra.server_args);
-        let log = self.logs.path().join(format!("{}.log", member.name));
+        etcd.args(&self.settings.server_args);
+
+        let log = self.log_dir.path().join(format!("{}.log", member.name));
         let process = Running::start(&mut etcd, &log);
-        if let Some(ended) = self.processes.get_mut(number) {
-            *ended = process;
+
+        if let Some(old_process) = self.processes.get_mut(index) {
+            *old_process = process;
         } else {
             self.processes.push(process);
-            self.endpoints.push(client);
+            self.endpoints.push(client_url);
         }
     }
 
-    fn wait_ready(&mut self) {
+    fn wait_until_ready(&mut self) {
         let start = Instant::now();
         loop {
-            // Linearizable, so it needs a leader; asked of each member.
-            let answers = self.endpoints.iter().all(|endpoint| {
-                let said = self.ctl_at(endpoint, &["--command-timeout=3s", "get", "no-such-key"]);
-                said.code == 0 || said.stderr.contains("user name is empty")
+            // The read is linearizable, so it succeeds only if the member has a leader.
+            let is_ready = self.endpoints.iter().all(|endpoint| {
+                let output = self.ctl_at(endpoint, &["--command-timeout=3s", "get", "no-such-key"]);
+                output.code == 0 || output.stderr.contains("user name is empty")
             });
-            if answers {
+            if is_ready {
                 return;
             }
-            let died = self.processes.iter_mut().any(|process| !process.alive());
-            if died || start.elapsed() > Duration::from_secs(60) {
-                let logs: Vec<_> =
-                    self.processes.iter().map(|p| tail(&p.log(), 4000).to_owned()).collect();
+
+            let has_exited = self.processes.iter_mut().any(|process| !process.alive());
+            if has_exited || start.elapsed() > Duration::from_secs(60) {
+                let logs: Vec<_> = self
+                    .processes
+                    .iter()
+                    .map(|process| last_bytes(&process.log(), 4000).to_owned())
+                    .collect();
                 panic!("etcd {} is not ready:\n{}", self.version.text(), logs.join("\n----\n"));
             }
             thread::sleep(Duration::from_millis(30));
         }
     }
 
-    /// From now on `etcdctl` speaks as this user, `name:password`.
+    /// Makes later `etcdctl` commands authenticate as `user`, given as `name:password`.
     pub fn login(&mut self, user: &str) {
         self.user = Some(user.to_owned());
     }
 
-    /// The user that was given to [`Cluster::login`].
+    /// Returns the credentials that were passed to [`Cluster::login`].
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
 
-    /// The first endpoint.
+    /// Returns the client endpoint of the first member.
     #[must_use]
     pub fn endpoint(&self) -> &str {
         &self.endpoints[0]
     }
 
-    /// Runs `etcdctl` against one endpoint.
+    /// Runs `etcdctl` against `endpoint`, without checking the exit code.
     pub fn ctl_at(&self, endpoint: &str, args: &[&str]) -> Said {
-        self.ctl_fed(endpoint, args, &[])
+        self.run_etcdctl(endpoint, args, &[])
     }
 
-    fn ctl_fed(&self, endpoint: &str, args: &[&str], input: &[u8]) -> Said {
+    fn run_etcdctl(&self, endpoint: &str, args: &[&str], input: &[u8]) -> Said {
         let mut ctl = command(self.version.tool("etcdctl"));
-        ctl.env("ETCDCTL_API", "3").args(["--endpoints", endpoint]).args(&self.extra.client_args);
+        ctl.env("ETCDCTL_API", "3")
+            .args(["--endpoints", endpoint])
+            .args(&self.settings.client_args);
         if let Some(user) = &self.user {
             ctl.args(["--user", user]);
         }
         finish(ctl.args(args), input)
     }
 
-    /// Runs `etcdctl` against the first endpoint, successfully. (Against one only: a token that one
-    /// member gave is not yet known to the others.)
+    /// Runs `etcdctl` against the first member and returns its stdout.
+    ///
+    /// Only one member is used, because the others may not yet accept an auth token that it issued.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if `etcdctl` fails.
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
         self.ctl_with(args, &[])
     }
 
-    /// Runs etcdctl with `input` on standard input.
+    /// Runs `etcdctl` against the first member with `input` on stdin, and returns its stdout.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if `etcdctl` fails.
     #[track_caller]
     pub fn ctl_with(&self, args: &[&str], input: &[u8]) -> String {
-        self.ctl_fed(self.endpoint(), args, input).ok().stdout_text()
+        self.run_etcdctl(self.endpoint(), args, input).ok().stdout_text()
     }
 
-    /// What the first endpoint answers, as JSON.
+    /// Runs `etcdctl` against the first member and returns its JSON output.
     ///
     /// # Panics
-    /// When it fails or does not print JSON.
+    /// Panics if `etcdctl` fails or does not print JSON.
     #[must_use]
     #[track_caller]
     pub fn ask(&self, args: &[&str]) -> Value {
         self.ask_at(self.endpoint(), args)
     }
 
-    /// What one endpoint answers, as JSON.
+    /// Runs `etcdctl` against `endpoint` and returns its JSON output.
     ///
     /// # Panics
-    /// When it fails or does not print JSON.
+    /// Panics if `etcdctl` fails or does not print JSON.
     #[must_use]
     #[track_caller]
     pub fn ask_at(&self, endpoint: &str, args: &[&str]) -> Value {
         self.ctl_at(endpoint, &[args, &["-w", "json"]].concat()).ok().json()
     }
 
-    /// HashKV of each member at a revision, 0 for the current one: hash and compact revision.
+    /// Returns each member's HashKV and compact revision. A `revision` of 0 hashes the current
+    /// revision.
     ///
     /// # Panics
-    /// When a member does not answer.
+    /// Panics if a member does not respond.
     #[must_use]
     #[track_caller]
     pub fn hash_kv(&self, revision: i64) -> Vec<(u64, i64)> {
-        let at = revision.to_string();
-        let hash = |endpoint: &String| {
-            let answer = self.ask_at(endpoint, &["endpoint", "hashkv", "--rev", &at]);
-            let kv = &answer[0]["HashKV"];
-            let value = kv["hash"].as_u64().unwrap_or_else(|| panic!("no hash in {answer}"));
-            (value, kv["compact_revision"].as_i64().unwrap_or(0))
+        let revision_arg = revision.to_string();
+        let query_member = |endpoint: &String| {
+            let response = self.ask_at(endpoint, &["endpoint", "hashkv", "--rev", &revision_arg]);
+            let result = &response[0]["HashKV"];
+            let hash = result["hash"].as_u64().unwrap_or_else(|| panic!("no hash in {response}"));
+            (hash, result["compact_revision"].as_i64().unwrap_or(0))
         };
-        self.endpoints.iter().map(hash).collect()
+        self.endpoints.iter().map(query_member).collect()
     }
 
-    /// The revision that the cluster is at.
+    /// Returns the cluster's current revision.
     ///
     /// # Panics
-    /// When it does not answer.
+    /// Panics if the cluster does not respond.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.ask(&["get", "no-such-key"])["header"]["revision"].as_i64().expect("a revision")
@@ -323,7 +348,7 @@ impl Cluster {
     /// Sums the samples of a member's metric whose labels contain all of `labels`.
     ///
     /// # Panics
-    /// When the member does not serve its metrics over plain HTTP.
+    /// Panics if the member does not serve its metrics over plain HTTP.
     #[must_use]
     #[track_caller]
     pub fn metric(&self, member: usize, name: &str, labels: &[&str]) -> f64 {
@@ -344,53 +369,54 @@ impl Cluster {
         sum
     }
 
-    /// Counts the snapshots that the first member has sent to their end.
+    /// Returns the number of snapshot streams that the first member has completed.
     #[must_use]
     pub fn snapshots_sent(&self) -> f64 {
         self.metric(0, "grpc_server_handled_total", &["\"Snapshot\"", "\"OK\""])
     }
 
-    /// SIGKILL for all members.
+    /// Kills all members with SIGKILL.
     pub fn kill(&mut self) {
         self.processes.iter_mut().for_each(Running::kill);
     }
 
-    /// SIGKILL for one member.
-    pub fn kill_member(&mut self, number: usize) {
-        self.processes[number].kill();
+    /// Kills one member with SIGKILL.
+    pub fn kill_member(&mut self, index: usize) {
+        self.processes[index].kill();
     }
 
-    /// Starts a member that was killed, with its data and at its addresses.
+    /// Restarts a killed member with the same data directory and addresses.
     ///
     /// # Panics
-    /// When the cluster does not become ready.
-    pub fn start_member(&mut self, number: usize) {
-        self.start(number);
-        self.wait_ready();
+    /// Panics if the cluster does not become ready.
+    pub fn start_member(&mut self, index: usize) {
+        self.spawn_member(index);
+        self.wait_until_ready();
     }
 
-    /// Sends a signal to one member by its name, such as `STOP`.
-    pub fn signal_member(&self, number: usize, name: &str) {
-        self.processes[number].signal(name);
+    /// Sends the signal `name`, such as `STOP`, to one member.
+    pub fn signal_member(&self, index: usize, name: &str) {
+        self.processes[index].signal(name);
     }
 
-    /// Process id of the first member.
+    /// Returns the process ID of the first member.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.processes[0].id()
     }
 
-    /// What the first member logged.
+    /// Returns the log of the first member.
     #[must_use]
     pub fn log(&self) -> String {
         self.processes[0].log()
     }
 }
 
-fn tail(text: &str, bytes: usize) -> &str {
-    let mut from = text.len().saturating_sub(bytes);
-    while !text.is_char_boundary(from) {
-        from += 1;
+/// Returns the end of `text`, cut at a character boundary to at most `max_bytes` bytes.
+fn last_bytes(text: &str, max_bytes: usize) -> &str {
+    let mut start = text.len().saturating_sub(max_bytes);
+    while !text.is_char_boundary(start) {
+        start += 1;
     }
-    &text[from..]
+    &text[start..]
 }

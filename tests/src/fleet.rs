@@ -1,4 +1,4 @@
-//! Agents beside the members of a cluster: their configurations, processes and snapshots.
+//! Runs agents next to the members of a test cluster, and waits for their results.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -12,237 +12,258 @@ use crate::backup::Backup;
 use crate::etcd::{Cluster, free_port};
 use crate::process::{Running, wrapped};
 
-/// Longest wait for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(90);
-const MIN_POLL_PAUSE: Duration = Duration::from_millis(30);
-const MAX_POLL_PAUSE: Duration = Duration::from_millis(300);
-/// Longest wait for one of its pages.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The time that [`until`] waits for a condition before it fails the test.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The timeout for reading an HTTP response.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One agent.
+/// An `etcdr agent` process and its configuration.
 #[derive(Debug)]
 pub struct Agent {
-    /// Its name.
+    /// The agent's name.
     pub name: String,
-    /// Its configuration; written to its file by [`Agent::write`].
+    /// The configuration. Changes take effect only after [`Agent::write`] saves them.
     pub config: Value,
-    /// The port of its pages.
+    /// The port of the agent's HTTP server.
     pub port: u16,
-    file: PathBuf,
-    log: PathBuf,
-    running: Option<Running>,
+    config_path: PathBuf,
+    log_path: PathBuf,
+    process: Option<Running>,
 }
 
 impl Agent {
-    /// An agent beside `endpoint` with the repository of the place and one schedule `often`; not
-    /// yet started.
+    /// Configures an agent for the member at `endpoint`, without starting it. The agent uses the
+    /// fixture's repository and has one schedule, named `often`.
     ///
     /// # Panics
-    /// When its file cannot be written.
+    /// Panics if the configuration file cannot be written.
     #[must_use]
-    pub fn new(place: &Backup, name: &str, endpoint: &str, cron: &str) -> Self {
+    pub fn new(fixture: &Backup, name: &str, endpoint: &str, cron: &str) -> Self {
         let port = free_port();
         let config = json!({
             "etcd": {"endpoint": endpoint},
-            "repository": {"url": place.repository, "retry_for": "3s"},
+            "repository": {"url": fixture.repository, "retry_for": "3s"},
             "schedules": [{"name": "often", "cron": cron}],
             "capture": {"retry_pause": "200ms"},
             "maintenance": {"every": "2s"},
             "agent": {
                 "name": name,
                 "http": format!("127.0.0.1:{port}"),
-                "admin": {"listen": format!("unix://{}", place.path(&format!("{name}.sock")))},
+                "admin": {"listen": format!("unix://{}", fixture.path(&format!("{name}.sock")))},
                 "takeover": "3s",
                 "grace": "10s",
             },
         });
-        let file = PathBuf::from(place.path(&format!("{name}.yaml")));
-        let log = PathBuf::from(place.path(&format!("{name}.log")));
-        let agent = Self { name: name.to_owned(), config, port, file, log, running: None };
+
+        let config_path = PathBuf::from(fixture.path(&format!("{name}.yaml")));
+        let log_path = PathBuf::from(fixture.path(&format!("{name}.log")));
+        let agent =
+            Self { name: name.to_owned(), config, port, config_path, log_path, process: None };
         agent.write();
         agent
     }
 
-    /// Writes the configuration.
+    /// Writes the configuration to the agent's configuration file.
     ///
     /// # Panics
-    /// When that fails.
+    /// Panics if the file cannot be written.
     pub fn write(&self) {
         let text = serde_json::to_vec_pretty(&self.config).expect("JSON, and so YAML");
-        std::fs::write(&self.file, text).expect("a configuration file");
+        std::fs::write(&self.config_path, text).expect("a configuration file");
     }
 
-    /// The file of the configuration.
+    /// Returns the path of the configuration file.
     #[must_use]
     pub fn file(&self) -> &Path {
-        &self.file
+        &self.config_path
     }
 
-    /// Starts it, or starts it again; its output is appended to its log.
+    /// Starts or restarts the agent. The log of earlier runs is preserved.
     ///
     /// # Panics
-    /// When it cannot be started.
-    pub fn start(&mut self, place: &Backup) {
-        self.start_by(place, &[]);
+    /// Panics if the process cannot be started.
+    pub fn start(&mut self, fixture: &Backup) {
+        self.start_by(fixture, &[]);
     }
 
-    /// Starts the agent through a program that becomes the agent: `words` stand before its command.
+    /// Starts the agent through the command `wrapper`, which must `exec` its remaining arguments.
     ///
     /// # Panics
-    /// When it cannot be started.
-    pub fn start_by(&mut self, place: &Backup, words: &[&str]) {
-        self.stop_and_keep_log();
-        let file = self.file.display().to_string();
-        let mut command = place.command(&["agent", "--config", &file]);
-        // Settings of the other commands of this place are not for the agent.
+    /// Panics if the process cannot be started.
+    pub fn start_by(&mut self, fixture: &Backup, wrapper: &[&str]) {
+        self.kill_and_archive_log();
+
+        let config_path = self.config_path.display().to_string();
+        let mut command = fixture.command(&["agent", "--config", &config_path]);
+        // These variables are meant for the fixture's other commands, not for the agent.
         for name in ["ETCDR_REPOSITORY", "ETCDR_IDENTITY", "ETCDCTL_ENDPOINTS"] {
             command.env_remove(name);
         }
-        if !words.is_empty() {
-            command = wrapped(&command, words);
+        if !wrapper.is_empty() {
+            command = wrapped(&command, wrapper);
         }
-        self.running = Some(Running::start(&mut command, &self.log));
+
+        self.process = Some(Running::start(&mut command, &self.log_path));
     }
 
-    fn stop_and_keep_log(&mut self) {
-        if let Some(mut running) = self.running.take() {
-            running.kill();
-            let old = std::fs::read(&self.log).unwrap_or_default();
-            let kept = self.log.with_extension("old");
-            let mut all = std::fs::read(&kept).unwrap_or_default();
-            all.extend(old);
-            std::fs::write(kept, all).expect("a log file");
+    fn kill_and_archive_log(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.kill();
+
+            let current_log = std::fs::read(&self.log_path).unwrap_or_default();
+            let archive_path = self.log_path.with_extension("old");
+            let mut archived_log = std::fs::read(&archive_path).unwrap_or_default();
+            archived_log.extend(current_log);
+            std::fs::write(archive_path, archived_log).expect("a log file");
         }
     }
 
-    /// Its process.
+    /// Returns the agent's process.
     ///
     /// # Panics
-    /// When it was not started.
+    /// Panics if the agent has not been started.
     pub fn process(&mut self) -> &mut Running {
-        self.running.as_mut().expect("the agent was started")
+        self.process.as_mut().expect("the agent was started")
     }
 
-    /// Bytes of memory that it uses now.
+    /// Returns the agent's current resident memory in bytes.
     ///
     /// # Panics
-    /// When it does not live.
+    /// Panics if the agent is not running.
     #[must_use]
     pub fn memory(&mut self) -> u64 {
-        let file = format!("/proc/{}/status", self.process().id());
-        let text = std::fs::read_to_string(file).expect("the agent lives");
-        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
+        let status_path = format!("/proc/{}/status", self.process().id());
+        let status = std::fs::read_to_string(status_path).expect("the agent lives");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
         let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
         kibibytes << 10
     }
 
-    /// SIGKILL.
+    /// Kills the agent with SIGKILL.
     pub fn kill(&mut self) {
-        self.stop_and_keep_log();
+        self.kill_and_archive_log();
     }
 
-    /// Its whole log since it was made.
+    /// Returns the agent's complete log, including earlier runs.
     #[must_use]
     pub fn said(&self) -> String {
-        let old = std::fs::read_to_string(self.log.with_extension("old")).unwrap_or_default();
-        old + &std::fs::read_to_string(&self.log).unwrap_or_default()
+        let archived_log =
+            std::fs::read_to_string(self.log_path.with_extension("old")).unwrap_or_default();
+        archived_log + &std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    /// A page of it: status code, and the answer with its head. The code is 0 while nobody listens.
+    /// Requests `path` from the agent, and returns the status code and the response with its
+    /// headers. The status code is 0 if the agent is not listening.
     ///
     /// # Panics
-    /// When it does not answer in time.
+    /// Panics if the agent does not respond in time.
     #[must_use]
     #[track_caller]
     pub fn get(&self, path: &str) -> (u16, String) {
         get(self.port, path)
     }
 
-    /// Its status, as the page of programs gives it.
+    /// Returns the agent's status from `/status.json`.
     ///
     /// # Panics
-    /// When it does not answer with JSON.
+    /// Panics if the agent does not respond with JSON.
     #[must_use]
     #[track_caller]
     pub fn status(&self) -> Value {
-        let text = self.get("/status.json").1;
-        let (_, body) = text.split_once("\r\n\r\n").expect("a body");
+        let response = self.get("/status.json").1;
+        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
         serde_json::from_str(body).expect("JSON")
     }
 
-    /// Waits until its log contains this text.
+    /// Waits until the agent's log contains `text`.
     ///
     /// # Panics
-    /// When it does not.
+    /// Panics if the text does not appear in time.
     #[track_caller]
-    pub fn says(&self, part: &str) {
+    pub fn says(&self, text: &str) {
         until(
-            &format!("{} says {part:?}", self.name),
-            || self.said().contains(part),
+            &format!("{} says {text:?}", self.name),
+            || self.said().contains(text),
             || self.said(),
         );
     }
 }
 
-/// Waits until a condition holds.
+/// Polls `condition` until it returns `true`.
 ///
 /// # Panics
-/// When it does not hold in time; the message ends with what `state` returns.
+/// Panics if the wait times out. The message contains `description` and the output of
+/// `diagnostics`.
 #[track_caller]
-pub fn until(what: &str, mut so: impl FnMut() -> bool, state: impl Fn() -> String) {
-    let began = Instant::now();
+pub fn until(
+    description: &str,
+    mut condition: impl FnMut() -> bool,
+    diagnostics: impl Fn() -> String,
+) {
+    let start = Instant::now();
     loop {
-        let probed = Instant::now();
-        if so() {
+        let poll_start = Instant::now();
+        if condition() {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}\n{}", state());
-        // Cheap conditions are polled often. One that starts a process gets a pause in proportion,
-        // so that polling does not take the CPU from whatever it waits for.
-        std::thread::sleep((probed.elapsed() * 4).clamp(MIN_POLL_PAUSE, MAX_POLL_PAUSE));
+        assert!(
+            start.elapsed() < WAIT_TIMEOUT,
+            "not within {WAIT_TIMEOUT:?}: {description}\n{}",
+            diagnostics()
+        );
+
+        // Sleep in proportion to the cost of the check. Cheap conditions are polled often, while
+        // those that start a process do not take the CPU from the work that they wait for.
+        std::thread::sleep((poll_start.elapsed() * 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }
 
-/// One agent beside each member, on one schedule.
+/// Configures one agent for each member of `cluster`, all with the schedule `cron`.
 #[must_use]
-pub fn beside_each(place: &Backup, cluster: &Cluster, cron: &str) -> Vec<Agent> {
+pub fn beside_each(fixture: &Backup, cluster: &Cluster, cron: &str) -> Vec<Agent> {
     let endpoints = cluster.endpoints.iter().enumerate();
-    endpoints.map(|(n, endpoint)| Agent::new(place, &format!("a{n}"), endpoint, cron)).collect()
+    endpoints
+        .map(|(index, endpoint)| Agent::new(fixture, &format!("a{index}"), endpoint, cron))
+        .collect()
 }
 
-/// Snapshots by the tick that they were taken for; those without one are left out.
+/// Returns the IDs of scheduled snapshots, grouped by the time of their scheduled run (tick).
 ///
 /// # Panics
-/// When the repository cannot be listed.
+/// Panics if the repository cannot be listed.
 #[must_use]
 #[track_caller]
-pub fn by_tick(place: &Backup) -> BTreeMap<String, Vec<String>> {
-    let mut ticks: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for id in place.ids() {
-        let shown = place.json(&["snapshot", "show", &id]);
-        if let Some(tick) = shown["manifest"]["trigger"]["tick"].as_str() {
-            ticks.entry(tick.to_owned()).or_default().push(id);
+pub fn by_tick(fixture: &Backup) -> BTreeMap<String, Vec<String>> {
+    let mut ids_by_tick: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for id in fixture.ids() {
+        let report = fixture.json(&["snapshot", "show", &id]);
+        if let Some(tick) = report["manifest"]["trigger"]["tick"].as_str() {
+            ids_by_tick.entry(tick.to_owned()).or_default().push(id);
         }
     }
-    ticks
+    ids_by_tick
 }
 
-/// An answer over HTTP from a port of this machine: its status, and the whole text. 0 where nobody
-/// listens.
+/// Sends an HTTP GET request to a local port, and returns the status code and the raw response. The
+/// status code is 0 if the connection fails.
 ///
 /// # Panics
-/// When it does not answer in time.
+/// Panics if the server does not respond in time.
 #[must_use]
 #[track_caller]
 pub fn get(port: u16, path: &str) -> (u16, String) {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
         return (0, String::new());
     };
-    stream.set_read_timeout(Some(ANSWER)).expect("a timeout");
+
+    stream.set_read_timeout(Some(HTTP_TIMEOUT)).expect("a timeout");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         .expect("sent");
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("an answer in time");
-    let code = text.split(' ').nth(1).and_then(|code| code.parse().ok());
-    (code.expect("a status"), text)
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("an answer in time");
+    let code = response.split(' ').nth(1).and_then(|code| code.parse().ok());
+    (code.expect("a status"), response)
 }

@@ -1,5 +1,6 @@
-//! A client for etcd's JSON gateway. Unlike `etcdctl`, it can send any request, and it does not
-//! start a process for each.
+//! A client for etcd's JSON gateway.
+//!
+//! Unlike `etcdctl`, the client can send any request and does not start a process for each one.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,27 +10,28 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-/// A connection to one member, as one user.
+/// A client for the JSON gateway of one member, with an optional auth token.
 #[derive(Debug, Clone)]
 pub struct Gateway {
     address: String,
     token: Option<String>,
 }
 
-/// Encodes a key or a value for a request.
+/// Encodes an etcd key or value as base64, as the gateway requires.
 #[must_use]
 pub fn encode(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
 impl Gateway {
-    /// Connects anonymously to an `http://` endpoint.
+    /// Creates an unauthenticated client for an `http://` endpoint.
     #[must_use]
     pub fn new(endpoint: &str) -> Self {
         Self { address: endpoint.trim_start_matches("http://").to_owned(), token: None }
     }
 
-    /// Returns a connection as this user, or an anonymous one if the login fails.
+    /// Returns a client that is logged in as this user, or an unauthenticated one if the login
+    /// fails.
     #[must_use]
     pub fn login(&self, name: &str, password: &str) -> Self {
         let anonymous = Self { token: None, ..self.clone() };
@@ -38,7 +40,7 @@ impl Gateway {
         Self { token: response["token"].as_str().map(str::to_owned), ..anonymous }
     }
 
-    /// Returns whether a login has succeeded.
+    /// Returns `true` if the client has an auth token.
     #[must_use]
     pub const fn is_logged_in(&self) -> bool {
         self.token.is_some()
@@ -47,16 +49,16 @@ impl Gateway {
     /// Sends a request such as `kv/put`, and returns the response, which may be an error.
     ///
     /// # Panics
-    /// When the member does not respond with JSON.
+    /// Panics if the member does not respond with JSON.
     #[must_use]
     #[track_caller]
     pub fn send(&self, path: &str, request: &Value) -> Value {
         let body = request.to_string();
-        let token = self.token.as_ref().map(|token| format!("Authorization: {token}\r\n"));
+        let auth_header = self.token.as_ref().map(|token| format!("Authorization: {token}\r\n"));
         // HTTP/1.0, so that the response is not chunked.
         let head = format!(
             "POST /v3/{path} HTTP/1.0\r\nHost: localhost\r\n{}Content-Length: {}\r\n\r\n",
-            token.unwrap_or_default(),
+            auth_header.unwrap_or_default(),
             body.len()
         );
 
@@ -70,10 +72,10 @@ impl Gateway {
         serde_json::from_str(body).unwrap_or_else(|_| panic!("{path}: {response}"))
     }
 
-    /// Sends a request that must succeed.
+    /// Sends a request that must succeed, and returns the response.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if etcd responds with an error.
     #[track_caller]
     pub fn call(&self, path: &str, request: &Value) -> Value {
         let response = self.send(path, request);
@@ -81,10 +83,10 @@ impl Gateway {
         response
     }
 
-    /// Writes a key.
+    /// Sets `key` to `value`.
     ///
     /// # Panics
-    /// When that fails.
+    /// Panics if etcd responds with an error.
     #[track_caller]
     pub fn put(&self, key: &str, value: impl AsRef<[u8]>) {
         self.call("kv/put", &json!({"key": encode(key), "value": encode(value)}));

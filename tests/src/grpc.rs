@@ -1,5 +1,4 @@
-//! A proxy in front of an etcd that answers chosen calls in its place: with an error, or never. All
-//! other calls go through.
+//! A gRPC proxy for etcd that makes selected calls fail or hang, and forwards all other calls.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,24 +16,27 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
-/// How a call is answered.
+/// The fault that the proxy injects instead of forwarding a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// With gRPC's number of an error, and a text.
+    /// Responds with this gRPC status code and message.
     Error(u8, &'static str),
-    /// Never.
+    /// Never responds.
     Hangs,
 }
 
-/// What is done, by the name of a call such as `HashKV`.
-type Rules = Arc<Mutex<BTreeMap<&'static str, Answer>>>;
+/// The faults to inject, keyed by gRPC method name, such as `HashKV`.
+type Faults = Arc<Mutex<BTreeMap<&'static str, Answer>>>;
 
-/// A running proxy; it ends when dropped.
+/// The method names of the received calls, in order.
+type CallLog = Arc<Mutex<Vec<String>>>;
+
+/// A running gRPC proxy, which stops when dropped.
 pub struct GrpcProxy {
-    /// `http://127.0.0.1:port`.
+    /// The proxy's URL, such as `http://127.0.0.1:1234`.
     pub endpoint: String,
-    rules: Rules,
-    seen: Arc<Mutex<Vec<String>>>,
+    faults: Faults,
+    calls: CallLog,
     stop: Option<oneshot::Sender<()>>,
 }
 
@@ -45,104 +47,112 @@ impl fmt::Debug for GrpcProxy {
 }
 
 impl GrpcProxy {
-    /// A proxy in front of `upstream`, `host:port`, which lets everything through.
+    /// Starts a proxy for `upstream` (`host:port`) that initially forwards all calls.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// Panics if the proxy cannot be started.
     #[must_use]
     pub fn start(upstream: &str) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         listener.set_nonblocking(true).expect("a listener for tokio");
-        let (rules, seen) = (Rules::default(), Arc::<Mutex<Vec<String>>>::default());
+
+        let faults = Faults::default();
+        let calls = CallLog::default();
         let (stop, stopped) = oneshot::channel();
-        let shared = (upstream.to_owned(), Arc::clone(&rules), Arc::clone(&seen));
+        let shared = (upstream.to_owned(), Arc::clone(&faults), Arc::clone(&calls));
+
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async move {
                 let listener = TcpListener::from_std(listener).expect("a listener");
                 tokio::select! {
-                    () = accept(listener, shared) => {}
+                    () = accept_connections(listener, shared) => {}
                     _ = stopped => {}
                 }
             });
         });
-        Self { endpoint: format!("http://{address}"), rules, seen, stop: Some(stop) }
+
+        Self { endpoint: format!("http://{address}"), faults, calls, stop: Some(stop) }
     }
 
-    /// From now on these calls are answered so, and all others go through.
+    /// Replaces the injected faults. Calls to methods that are not listed are forwarded.
     ///
     /// # Panics
-    /// When a thread of the proxy did.
-    pub fn answer(&self, rules: &[(&'static str, Answer)]) {
-        *self.rules.lock().expect("no thread panics with it") = rules.iter().copied().collect();
+    /// Panics if a proxy thread has panicked.
+    pub fn answer(&self, faults: &[(&'static str, Answer)]) {
+        *self.faults.lock().expect("no thread panics with it") = faults.iter().copied().collect();
     }
 
-    /// Names of the calls that came, in their order.
+    /// Returns the method names of all calls received so far, in order.
     ///
     /// # Panics
-    /// When a thread of the proxy did.
+    /// Panics if a proxy thread has panicked.
     #[must_use]
     pub fn seen(&self) -> Vec<String> {
-        self.seen.lock().expect("no thread panics with it").clone()
+        self.calls.lock().expect("no thread panics with it").clone()
     }
 }
 
 impl Drop for GrpcProxy {
     fn drop(&mut self) {
         if let Some(stop) = self.stop.take() {
-            // An error says that it has ended already.
+            // Sending fails only if the proxy has already stopped.
             let _ = stop.send(());
         }
     }
 }
 
-type Shared = (String, Rules, Arc<Mutex<Vec<String>>>);
+/// The upstream address, the faults and the call log, which all connections share.
+type ProxyState = (String, Faults, CallLog);
 type Body = BoxBody<Bytes, hyper::Error>;
 
-async fn accept(listener: TcpListener, shared: Shared) {
+async fn accept_connections(listener: TcpListener, shared: ProxyState) {
     while let Ok((client, _)) = listener.accept().await {
-        let shared = shared.clone();
+        let (upstream_address, faults, calls) = shared.clone();
         tokio::spawn(async move {
-            let Ok(server) = TcpStream::connect(&shared.0).await else { return };
+            let Ok(server) = TcpStream::connect(&upstream_address).await else { return };
             let io = TokioIo::new(server);
-            let made = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
-            let Ok((upstream, driving)) = made else { return };
-            tokio::spawn(driving);
+            let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
+            let Ok((upstream, connection)) = handshake else { return };
+            tokio::spawn(connection);
+
             let service = service_fn(move |request| {
-                pass(request, upstream.clone(), (Arc::clone(&shared.1), Arc::clone(&shared.2)))
+                handle_call(request, upstream.clone(), Arc::clone(&faults), Arc::clone(&calls))
             });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            // Clients go away as they like.
+            // Clients may disconnect at any time, so errors are ignored.
             drop(server.serve_connection(TokioIo::new(client), service).await);
         });
     }
 }
 
-async fn pass(
+async fn handle_call(
     request: Request<Incoming>,
     mut upstream: hyper::client::conn::http2::SendRequest<Incoming>,
-    (rules, seen): (Rules, Arc<Mutex<Vec<String>>>),
+    faults: Faults,
+    calls: CallLog,
 ) -> Result<Response<Body>, Infallible> {
-    let name = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-    let rule = rules.lock().expect("no thread panics with it").get(name.as_str()).copied();
-    seen.lock().expect("no thread panics with it").push(name);
-    match rule {
+    let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+    let fault = faults.lock().expect("no thread panics with it").get(method.as_str()).copied();
+    calls.lock().expect("no thread panics with it").push(method);
+
+    match fault {
         Some(Answer::Hangs) => std::future::pending().await,
-        Some(Answer::Error(code, text)) => Ok(error(code, text)),
+        Some(Answer::Error(code, message)) => Ok(error_response(code, message)),
         None => Ok(match upstream.send_request(request).await {
-            Ok(answer) => answer.map(BodyExt::boxed),
-            Err(_) => error(14, "the proxy has lost etcd"),
+            Ok(response) => response.map(BodyExt::boxed),
+            Err(_) => error_response(14, "the proxy has lost etcd"),
         }),
     }
 }
 
-fn error(code: u8, text: &str) -> Response<Body> {
+fn error_response(code: u8, message: &str) -> Response<Body> {
     let body = Empty::new().map_err(|never| match never {}).boxed();
-    let mut answer = Response::new(body);
-    let headers = answer.headers_mut();
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
     headers.insert("content-type", "application/grpc".parse().expect("a header"));
     headers.insert("grpc-status", code.to_string().parse().expect("a header"));
-    headers.insert("grpc-message", text.parse().expect("a header"));
-    answer
+    headers.insert("grpc-message", message.parse().expect("a header"));
+    response
 }

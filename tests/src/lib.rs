@@ -1,10 +1,10 @@
-//! The harness of the end-to-end tests: every etcd version that can be had, a workload that looks
-//! like Kubernetes', an oracle that asks a cluster for everything it holds, and servers that fail
-//! on purpose.
+//! The harness for the end-to-end tests.
 //!
-//! The tests drive the `etcdr` binary as a user does and ask etcd through its own `etcdctl`, so
-//! that what they believe does not come from the code under test. They fail, and never skip, when
-//! etcd is missing.
+//! It provides every installed etcd version, a Kubernetes-like workload, an oracle that reads the
+//! entire contents of a cluster, and servers that inject faults.
+//!
+//! The tests run the `etcdr` binary as a user would and query etcd with `etcdctl`, so that expected
+//! values never come from the code under test. If etcd is missing, the tests fail rather than skip.
 
 pub mod backup;
 pub mod certs;
@@ -28,8 +28,8 @@ pub mod versions;
 pub mod wording;
 pub mod workload;
 
-/// How many rounds the heavy loops run: `usual`, or what `ETCDR_TEST_ROUNDS` says.
+/// Returns the number of rounds for a slow loop: `ETCDR_TEST_ROUNDS` if set, otherwise `default`.
 #[must_use]
-pub fn rounds(usual: usize) -> usize {
-    std::env::var("ETCDR_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+pub fn rounds(default: usize) -> usize {
+    std::env::var("ETCDR_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }

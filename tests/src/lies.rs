@@ -1,5 +1,6 @@
-//! A store that says yes to what it has not done, and gives back what nobody wrote: one lie at a
-//! time, about one kind of object.
+//! Silent faults for the test S3 server, such as acknowledged writes that are lost.
+//!
+//! Only one fault is active at a time, and it affects only one kind of object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,44 +14,44 @@ use s3s::Body;
 
 use crate::backup::files_under;
 
-/// What is asked of a store.
+/// The type of a request to the storage backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
-    /// An object is written, copied or put together.
+    /// Uploads or copies an object, or completes a multipart upload.
     Write,
-    /// Objects are deleted.
+    /// Deletes one or more objects.
     Delete,
-    /// An object is read or looked at.
+    /// Reads an object or its metadata.
     Read,
-    /// Objects are listed.
+    /// Lists objects.
     List,
 }
 
-/// A lie of a store.
+/// A way in which the storage backend misbehaves without reporting a server error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lie {
-    /// What was written is not there.
+    /// A write is acknowledged, but the object is not stored.
     Swallow,
-    /// It is not there, and the answer of success is the text of an error.
+    /// A write is not stored, and the response has a success status but an error body.
     ErrorBody,
-    /// Half of it is there.
+    /// A write stores only the first half of the object.
     Truncate,
-    /// One bit of it is another.
+    /// A write stores the object with one bit flipped.
     Flip,
-    /// What was deleted is still there.
+    /// A deletion is acknowledged, but the object remains.
     Keep,
-    /// What is read has another bit.
+    /// A read returns the data with one bit flipped.
     Garble,
-    /// Half of it is given back, as if that was all.
+    /// A read returns the first half of the data as if it were complete.
     Halve,
-    /// It is there, and is said not to be.
+    /// A read reports that an existing object does not exist.
     Deny,
-    /// It is left out of lists.
+    /// A listing omits existing objects.
     Omit,
 }
 
 impl Lie {
-    /// All of them.
+    /// Every fault.
     pub const ALL: [Self; 9] = [
         Self::Swallow,
         Self::ErrorBody,
@@ -63,7 +64,7 @@ impl Lie {
         Self::Omit,
     ];
 
-    /// What it is a lie about.
+    /// Returns the type of request that this fault affects.
     #[must_use]
     pub const fn about(self) -> Work {
         match self {
@@ -75,20 +76,23 @@ impl Lie {
     }
 }
 
-/// A kind of object, by folder and ending: `manifests/*.json`.
+/// A kind of object, identified by its directory and extension, such as `manifests/*.json`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind(String);
 
 impl Kind {
-    /// That of a key, which begins with the bucket and the prefix of the repository.
+    /// Returns the kind of the object at `key`, which starts with the bucket and the repository
+    /// prefix. Returns `None` for hidden files and names without an extension.
     #[must_use]
     pub fn of(key: &str) -> Option<Self> {
         let parts: Vec<_> = key.trim_start_matches('/').split('/').skip(2).collect();
-        let (name, folders) = parts.split_last()?;
-        let (_, end) = name.split_once('.')?;
-        // The first folder is the cluster.
-        let folder = folders.get(1).map(|folder| format!("{folder}/")).unwrap_or_default();
-        (!name.starts_with('.')).then(|| Self(format!("{folder}*.{end}")))
+        let (name, directories) = parts.split_last()?;
+        let (_, extension) = name.split_once('.')?;
+
+        // The first directory is the cluster name.
+        let directory =
+            directories.get(1).map(|directory| format!("{directory}/")).unwrap_or_default();
+        (!name.starts_with('.')).then(|| Self(format!("{directory}*.{extension}")))
     }
 }
 
@@ -98,67 +102,77 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The lie that is told, and what was asked for.
+/// Injects one silent fault at a time, and records the requests that the server receives.
 #[derive(Debug, Default)]
 pub struct Lies {
-    told: Mutex<Option<(Lie, Kind, usize)>>,
-    asked: Mutex<BTreeSet<(Work, Kind)>>,
+    /// The active fault, the kind of object that it affects, and the number of times it has fired.
+    active: Mutex<Option<(Lie, Kind, usize)>>,
+    /// The distinct combinations of request type and object kind that the server has received.
+    requests: Mutex<BTreeSet<(Work, Kind)>>,
 }
 
-/// A request that is under way.
-pub(crate) struct Request<'a> {
-    lies: &'a Lies,
-    work: Option<Work>,
+/// A request in progress, with the state needed to apply a fault to it.
+pub(crate) struct PendingRequest<'a> {
+    injector: &'a Lies,
+    operation: Option<Work>,
     kind: Option<Kind>,
-    object: PathBuf,
-    bucket: PathBuf,
-    /// What a request to delete may take away.
-    before: BTreeMap<String, Vec<u8>>,
+    object_path: PathBuf,
+    bucket_dir: PathBuf,
+    /// For a deletion, the previous contents of the bucket, so that the deletion can be undone.
+    objects_before: BTreeMap<String, Vec<u8>>,
 }
 
 impl Lies {
-    /// Lies from now on.
+    /// Starts injecting `fault` into requests for objects of this kind.
     ///
     /// # Panics
-    /// When another thread panicked while it did this.
-    pub fn tell(&self, lie: Lie, kind: &Kind) {
-        *self.told.lock().expect("no panic before") = Some((lie, kind.clone(), 0));
+    /// Panics if the lock is poisoned.
+    pub fn tell(&self, fault: Lie, kind: &Kind) {
+        *self.active.lock().expect("no panic before") = Some((fault, kind.clone(), 0));
     }
 
-    /// Tells the truth from now on; how often it has lied.
+    /// Stops injecting the fault, and returns the number of times that it fired.
     ///
     /// # Panics
-    /// When another thread panicked while it did this.
+    /// Panics if the lock is poisoned.
     pub fn repent(&self) -> usize {
-        self.told.lock().expect("no panic before").take().map_or(0, |(_, _, told)| told)
+        self.active.lock().expect("no panic before").take().map_or(0, |(_, _, count)| count)
     }
 
-    /// What was asked for since this was asked last.
+    /// Returns the distinct request types and object kinds received since the previous call.
     ///
     /// # Panics
-    /// When another thread panicked while it did this.
+    /// Panics if the lock is poisoned.
     pub fn asked(&self) -> BTreeSet<(Work, Kind)> {
-        std::mem::take(&mut *self.asked.lock().expect("no panic before"))
+        std::mem::take(&mut *self.requests.lock().expect("no panic before"))
     }
 
-    fn note(&self, work: Work, kind: Kind) {
-        self.asked.lock().expect("no panic before").insert((work, kind));
+    fn record_request(&self, operation: Work, kind: Kind) {
+        self.requests.lock().expect("no panic before").insert((operation, kind));
     }
 
-    /// The lie about a kind of work, where one is told.
-    fn about(&self, work: Work, kind: &Kind) -> Option<Lie> {
-        let mut told = self.told.lock().expect("no panic before");
-        let (lie, about, count) = told.as_mut()?;
-        let meant = lie.about() == work && about == kind;
-        *count += usize::from(meant);
-        meant.then_some(*lie)
+    /// Returns the active fault and counts it as fired, if it applies to this operation and kind.
+    fn fire_fault(&self, operation: Work, kind: &Kind) -> Option<Lie> {
+        let mut active = self.active.lock().expect("no panic before");
+        let (fault, affected_kind, count) = active.as_mut()?;
+
+        let applies = fault.about() == operation && affected_kind == kind;
+        *count += usize::from(applies);
+        applies.then_some(*fault)
     }
 
-    /// A request for `object`, the file of a key in the bucket.
-    pub(crate) fn request(&self, method: &Method, target: &str, root: &Path) -> Request<'_> {
+    /// Classifies and records a request for the URI `target`. `root` is the server's data
+    /// directory.
+    pub(crate) fn begin_request(
+        &self,
+        method: &Method,
+        target: &str,
+        root: &Path,
+    ) -> PendingRequest<'_> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let path = path.trim_start_matches('/');
-        let work = match *method {
+
+        let operation = match *method {
             _ if query.contains("uploads") => None,
             Method::PUT => Some(Work::Write),
             Method::POST if query.contains("uploadId") => Some(Work::Write),
@@ -167,46 +181,65 @@ impl Lies {
             _ if query.contains("list-type") => Some(Work::List),
             _ => Some(Work::Read),
         };
-        let kind = Kind::of(path).filter(|_| !matches!(work, Some(Work::Delete | Work::List)));
-        if let (Some(work), Some(kind)) = (work, &kind) {
-            self.note(work, kind.clone());
+
+        let kind = Kind::of(path).filter(|_| !matches!(operation, Some(Work::Delete | Work::List)));
+        if let (Some(operation), Some(kind)) = (operation, &kind) {
+            self.record_request(operation, kind.clone());
         }
-        let bucket = root.join(path.split('/').next().unwrap_or_default());
-        let before = if work == Some(Work::Delete) { contents(&bucket) } else { BTreeMap::new() };
-        Request { lies: self, work, kind, object: root.join(path), bucket, before }
+
+        let bucket_dir = root.join(path.split('/').next().unwrap_or_default());
+        let objects_before = if operation == Some(Work::Delete) {
+            read_all_objects(&bucket_dir)
+        } else {
+            BTreeMap::new()
+        };
+        PendingRequest {
+            injector: self,
+            operation,
+            kind,
+            object_path: root.join(path),
+            bucket_dir,
+            objects_before,
+        }
     }
 }
 
-fn contents(bucket: &Path) -> BTreeMap<String, Vec<u8>> {
-    let all = files_under(bucket).into_iter();
-    all.filter_map(|key| Some((key.clone(), std::fs::read(bucket.join(&key)).ok()?))).collect()
+fn read_all_objects(bucket_dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let keys = files_under(bucket_dir).into_iter();
+    keys.filter_map(|key| Some((key.clone(), std::fs::read(bucket_dir.join(&key)).ok()?))).collect()
 }
 
-impl Request<'_> {
-    /// The lie that is told about it, where the store does not even look.
-    pub(crate) fn lie(&self) -> Option<Lie> {
-        self.lies.about(self.work?, self.kind.as_ref()?)
+impl PendingRequest<'_> {
+    /// Returns the fault for a read or write. This is known before the server handles the request.
+    pub(crate) fn injected_fault(&self) -> Option<Lie> {
+        self.injector.fire_fault(self.operation?, self.kind.as_ref()?)
     }
 
-    /// Makes a lie true, or changes the answer.
-    pub(crate) async fn answer(self, lie: Option<Lie>, answer: Response<Body>) -> Response<Body> {
-        if !answer.status().is_success() {
-            return answer;
+    /// Applies the fault after the server has handled the request, by changing the stored objects
+    /// or the response.
+    pub(crate) async fn apply_fault(
+        self,
+        fault: Option<Lie>,
+        response: Response<Body>,
+    ) -> Response<Body> {
+        if !response.status().is_success() {
+            return response;
         }
-        match (self.work, lie) {
-            (Some(Work::Write), Some(lie)) => {
-                // What is only a part yet is no object.
-                let _ = spoil(lie, &self.object);
-                answer
+
+        match (self.operation, fault) {
+            (Some(Work::Write), Some(fault)) => {
+                // Ignore errors: during a multipart upload, the object does not exist yet.
+                let _ = corrupt_object(fault, &self.object_path);
+                response
             }
             (Some(Work::Delete), _) => {
-                self.bring_back();
-                answer
+                self.undo_deletions();
+                response
             }
-            (Some(Work::Read), Some(lie)) => {
-                change(answer, |mut bytes| {
+            (Some(Work::Read), Some(fault)) => {
+                map_body(response, |mut bytes| {
                     let half = bytes.len() / 2;
-                    match lie {
+                    match fault {
                         Lie::Halve => bytes.truncate(half),
                         _ => bytes.iter_mut().skip(half).take(1).for_each(|byte| *byte ^= 1),
                     }
@@ -214,72 +247,82 @@ impl Request<'_> {
                 })
                 .await
             }
-            (Some(Work::List), _) => change(answer, |bytes| self.listed(bytes)).await,
-            _ => answer,
+            (Some(Work::List), _) => map_body(response, |bytes| self.filter_listing(bytes)).await,
+            _ => response,
         }
     }
 
-    fn bring_back(&self) {
-        for (key, bytes) in &self.before {
-            let file = self.bucket.join(key);
+    /// Records the kinds of the deleted objects, and restores those that the fault applies to.
+    fn undo_deletions(&self) {
+        for (key, bytes) in &self.objects_before {
+            let file = self.bucket_dir.join(key);
             let Some(kind) = Kind::of(&format!("bucket/{key}")).filter(|_| !file.exists()) else {
                 continue;
             };
-            self.lies.note(Work::Delete, kind.clone());
-            if self.lies.about(Work::Delete, &kind).is_some() {
+
+            self.injector.record_request(Work::Delete, kind.clone());
+            if self.injector.fire_fault(Work::Delete, &kind).is_some() {
                 std::fs::write(file, bytes).expect("the object again");
             }
         }
     }
 
-    fn listed(&self, bytes: Vec<u8>) -> Vec<u8> {
+    /// Records the kinds of the listed objects, and removes the entries that the fault applies to.
+    fn filter_listing(&self, bytes: Vec<u8>) -> Vec<u8> {
         let text = String::from_utf8(bytes).expect("a list is text");
         let mut parts = text.split("<Contents>");
-        let mut list = parts.next().unwrap_or_default().to_owned();
+        let mut listing = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let (entry, rest) = part.split_once("</Contents>").expect("the end of an entry");
             let key = entry.split("<Key>").nth(1).and_then(|key| key.split('<').next());
             let kind = key.and_then(|key| Kind::of(&format!("bucket/{key}")));
+
             if let Some(kind) = &kind {
-                self.lies.note(Work::List, kind.clone());
+                self.injector.record_request(Work::List, kind.clone());
             }
-            if kind.is_none_or(|kind| self.lies.about(Work::List, &kind).is_none()) {
-                list.push_str(&format!("<Contents>{entry}</Contents>"));
+            if kind.is_none_or(|kind| self.injector.fire_fault(Work::List, &kind).is_none()) {
+                listing.push_str(&format!("<Contents>{entry}</Contents>"));
             }
-            list.push_str(rest);
+            listing.push_str(rest);
         }
-        list.into_bytes()
+        listing.into_bytes()
     }
 }
 
-/// Makes it true for the file of an object that was written.
-fn spoil(lie: Lie, object: &Path) -> std::io::Result<()> {
-    let mut bytes = std::fs::read(object)?;
-    match lie {
+/// Applies a write fault to the file of a newly written object.
+fn corrupt_object(fault: Lie, object_path: &Path) -> std::io::Result<()> {
+    let mut bytes = std::fs::read(object_path)?;
+    match fault {
         Lie::Truncate => bytes.truncate(bytes.len() / 2),
         Lie::Flip => bytes.last_mut().into_iter().for_each(|byte| *byte ^= 1),
-        _ => return std::fs::remove_file(object),
+        _ => return std::fs::remove_file(object_path),
     }
-    std::fs::write(object, bytes)
+    std::fs::write(object_path, bytes)
 }
 
-async fn change(answer: Response<Body>, how: impl FnOnce(Vec<u8>) -> Vec<u8>) -> Response<Body> {
-    let (mut parts, body) = answer.into_parts();
+/// Transforms the body of a response, and updates its length headers to match.
+async fn map_body(
+    response: Response<Body>,
+    transform: impl FnOnce(Vec<u8>) -> Vec<u8>,
+) -> Response<Body> {
+    let (mut parts, body) = response.into_parts();
     let bytes = body.collect().await.expect("an answer in memory").to_bytes().to_vec();
     let length = parts.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok());
     let length: usize = length.and_then(|length| length.parse().ok()).unwrap_or(bytes.len());
-    // The answer to HEAD has a length, and no bytes.
+
+    // A response to HEAD has a length but no body.
     let is_head = bytes.is_empty() && length > 0;
-    let changed = how(if is_head { vec![0; length] } else { bytes });
-    parts.headers.insert(CONTENT_LENGTH, HeaderValue::from(changed.len()));
+    let new_body = transform(if is_head { vec![0; length] } else { bytes });
+
+    parts.headers.insert(CONTENT_LENGTH, HeaderValue::from(new_body.len()));
     if let Some(range) = parts.headers.get_mut(CONTENT_RANGE) {
-        *range = of_length(range, changed.len()).expect("a range of bytes");
+        *range = resize_content_range(range, new_body.len()).expect("a range of bytes");
     }
-    Response::from_parts(parts, if is_head { Body::empty() } else { Body::from(changed) })
+    Response::from_parts(parts, if is_head { Body::empty() } else { Body::from(new_body) })
 }
 
-/// `bytes 5-9/20` with another length.
-fn of_length(range: &HeaderValue, length: usize) -> Option<HeaderValue> {
+/// Adjusts a `Content-Range` value, such as `bytes 5-9/20`, to cover `length` bytes.
+fn resize_content_range(range: &HeaderValue, length: usize) -> Option<HeaderValue> {
     let (bounds, total) = range.to_str().ok()?.split_once('/')?;
     let first: usize = bounds.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok()?;
     let last = (first + length).saturating_sub(1);

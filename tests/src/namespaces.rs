@@ -8,13 +8,14 @@ use crate::backup::etcdr;
 use crate::process::{command, finish, run};
 use crate::skip;
 
-/// Set in the copy of a test that [`isolated`] starts.
-const ISOLATED: &str = "ETCDR_TEST_ISOLATED";
+/// The environment variable that marks the child process started by [`isolated`].
+const ISOLATED_ENV_VAR: &str = "ETCDR_TEST_ISOLATED";
 
-/// Returns whether this user can create namespaces, and records a skip if not.
+/// Returns `true` if this user can create namespaces. Otherwise, records a skip.
 ///
 /// # Panics
-/// Under `CI=true` when they are unavailable, unless `ETCDR_TEST_NO_NAMESPACES=1` is set.
+/// Panics if namespaces are unavailable under `CI=true`, unless `ETCDR_TEST_NO_NAMESPACES=1` is
+/// set.
 #[must_use]
 pub fn available() -> bool {
     static AVAILABLE: OnceLock<bool> = OnceLock::new();
@@ -33,15 +34,15 @@ pub fn available() -> bool {
     available
 }
 
-/// Runs the body of the current test in its own user, PID, mount and network namespaces. There it
-/// can neither signal nor connect to other processes on the host, and has an `/etc` of its own.
+/// Runs the body of the current test in its own user, PID, mount and network namespaces.
 ///
-/// It does so by running the test binary again, for this test only.
+/// The test binary is started again inside the namespaces and runs only this test. The test cannot
+/// signal or connect to other processes on the host, and has a private `/etc`.
 ///
 /// # Panics
-/// When the body does.
+/// Panics if `body` panics.
 pub fn isolated(body: impl FnOnce()) {
-    if env::var_os(ISOLATED).is_some() {
+    if env::var_os(ISOLATED_ENV_VAR).is_some() {
         return body();
     }
     if !available() || !skip::has_tools(&["ip"]) {
@@ -49,9 +50,10 @@ pub fn isolated(body: impl FnOnce()) {
     }
 
     let thread = std::thread::current();
-    let test = thread.name().expect("libtest names the thread after the test");
-    let etc = tempfile::tempdir().expect("a temporary directory");
-    // The shell stays as PID 1 to reap orphans. When it exits, the kernel kills all that is left.
+    let test_name = thread.name().expect("libtest names the thread after the test");
+    let etc_dir = tempfile::tempdir().expect("a temporary directory");
+    // The shell remains as PID 1 to reap orphans. When it exits, the kernel kills all remaining
+    // processes.
     let script = r#"cp /etc/passwd /etc/group /etc/hosts "$2"
         mount --bind "$2" /etc
         ip link set lo up
@@ -60,8 +62,11 @@ pub fn isolated(body: impl FnOnce()) {
 
     let mut unshare = command("unshare");
     unshare.args(["-Urmnpf", "--mount-proc", "--kill-child", "/bin/sh", "-ec", script]);
-    unshare.arg(env::current_exe().expect("the path of this test")).arg(test).arg(etc.path());
-    unshare.envs(env::vars_os()).env("ETCDR_BIN", etcdr()).env(ISOLATED, "1");
+    unshare
+        .arg(env::current_exe().expect("the path of this test"))
+        .arg(test_name)
+        .arg(etc_dir.path());
+    unshare.envs(env::vars_os()).env("ETCDR_BIN", etcdr()).env(ISOLATED_ENV_VAR, "1");
 
     let output = finish(&mut unshare, &[]).ok();
     assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");

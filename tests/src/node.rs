@@ -1,4 +1,4 @@
-//! Nodes (`etcdr node`) that form one cluster on this machine.
+//! Runs several supervisors (`etcdr node`) that form one cluster on this host.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,43 +12,51 @@ use crate::fleet::until;
 use crate::process::{Running, Said, run, wrapped};
 use crate::versions::EtcdVersion;
 
-/// One node. Dropping it kills etcdr and its etcd.
+/// An `etcdr node` process and its configuration. Dropping it kills etcdr and its etcd.
 #[derive(Debug)]
 pub struct Node {
-    /// Its name.
+    /// The name of the node and of its etcd member.
     pub name: String,
-    /// Its configuration; [`Node::write`] writes it to its file.
+    /// The configuration. Changes take effect only after [`Node::write`] saves them.
     pub config: Value,
-    /// Where clients reach its etcd.
+    /// The client URL of the node's etcd.
     pub client: String,
-    /// The port of the agent's pages.
+    /// The port of the agent's HTTP server.
     pub port: u16,
-    /// Variables of its process besides those of the place.
+    /// Environment variables for the process, in addition to those of the fixture.
     pub environment: Vec<(String, String)>,
-    file: PathBuf,
-    log: PathBuf,
-    running: Option<Running>,
+    config_path: PathBuf,
+    log_path: PathBuf,
+    process: Option<Running>,
 }
 
 impl Node {
-    /// Nodes that are to form one cluster; not yet started.
+    /// Configures one node per name, as the members of one cluster, without starting them.
     #[must_use]
-    pub fn fleet(place: &Backup, version: &EtcdVersion, names: &[&str]) -> Vec<Self> {
+    pub fn fleet(fixture: &Backup, version: &EtcdVersion, names: &[&str]) -> Vec<Self> {
         let peers: Vec<String> =
             names.iter().map(|_| format!("http://127.0.0.1:{}", free_port())).collect();
-        let initial: Vec<String> =
+        let initial_cluster: Vec<String> =
             names.iter().zip(&peers).map(|(name, url)| format!("{name}={url}")).collect();
-        let node = |(name, peer): (&&str, &String)| {
-            Self::new(place, version, name, peer, &initial.join(","))
+
+        let new_node = |(name, peer): (&&str, &String)| {
+            Self::new(fixture, version, name, peer, &initial_cluster.join(","))
         };
-        names.iter().zip(&peers).map(node).collect()
+        names.iter().zip(&peers).map(new_node).collect()
     }
 
-    fn new(place: &Backup, version: &EtcdVersion, name: &str, peer: &str, initial: &str) -> Self {
-        let (client, port) = (format!("http://127.0.0.1:{}", free_port()), free_port());
+    fn new(
+        fixture: &Backup,
+        version: &EtcdVersion,
+        name: &str,
+        peer: &str,
+        initial_cluster: &str,
+    ) -> Self {
+        let client = format!("http://127.0.0.1:{}", free_port());
+        let port = free_port();
         let config = json!({
             "etcd": {"endpoint": client},
-            "repository": {"url": place.repository, "retry_for": "3s"},
+            "repository": {"url": fixture.repository, "retry_for": "3s"},
             "schedules": [{"name": "yearly", "cron": "0 0 1 1 *", "on_start": "wait"}],
             "maintenance": {"every": "2s"},
             "agent": {
@@ -59,61 +67,66 @@ impl Node {
             },
             "node": {
                 "etcd_bin_dir": version.dir,
-                "state_dir": place.path(&format!("{name}.state")),
+                "state_dir": fixture.path(&format!("{name}.state")),
                 "grace": "10s",
                 "flags": {
                     "name": name,
-                    "data-dir": place.path(&format!("{name}.etcd")),
+                    "data-dir": fixture.path(&format!("{name}.etcd")),
                     "listen-client-urls": client,
                     "advertise-client-urls": client,
                     "listen-peer-urls": peer,
                     "initial-advertise-peer-urls": peer,
-                    "initial-cluster": initial,
+                    "initial-cluster": initial_cluster,
                     "unsafe-no-fsync": true,
                     "bcrypt-cost": 4,
                 },
             },
         });
-        let file = PathBuf::from(place.path(&format!("{name}.yaml")));
-        let log = PathBuf::from(place.path(&format!("{name}.log")));
-        let (name, environment) = (name.to_owned(), Vec::new());
-        let node = Self { name, config, client, port, environment, file, log, running: None };
+
+        let config_path = PathBuf::from(fixture.path(&format!("{name}.yaml")));
+        let log_path = PathBuf::from(fixture.path(&format!("{name}.log")));
+        let name = name.to_owned();
+        let environment = Vec::new();
+        let node =
+            Self { name, config, client, port, environment, config_path, log_path, process: None };
         node.write();
         node
     }
 
-    /// Writes the configuration.
+    /// Writes the configuration to the node's configuration file.
     ///
     /// # Panics
-    /// When that fails.
+    /// Panics if the file cannot be written.
     pub fn write(&self) {
         let text = serde_json::to_vec_pretty(&self.config).expect("JSON, and so YAML");
-        std::fs::write(&self.file, text).expect("a configuration file");
+        std::fs::write(&self.config_path, text).expect("a configuration file");
     }
 
-    /// Starts etcdr, or starts it again after killing it; its etcd is left as it is.
-    pub fn start(&mut self, place: &Backup) {
-        self.start_with(place, &[]);
+    /// Starts etcdr, killing the previous etcdr process if there is one. A running etcd is not
+    /// affected.
+    pub fn start(&mut self, fixture: &Backup) {
+        self.start_with(fixture, &[]);
     }
 
-    /// The same with more arguments.
+    /// Starts or restarts etcdr with additional arguments.
     ///
     /// # Panics
-    /// When it cannot be started.
-    pub fn start_with(&mut self, place: &Backup, more: &[&str]) {
-        let command = self.command(place, more);
-        self.run(command);
+    /// Panics if the process cannot be started.
+    pub fn start_with(&mut self, fixture: &Backup, extra_args: &[&str]) {
+        let command = self.command(fixture, extra_args);
+        self.spawn(command);
     }
 
-    /// The same, but another program starts it: `words` come before it.
-    pub fn start_by(&mut self, place: &Backup, words: &[&str]) {
-        let command = wrapped(&self.command(place, &[]), words);
-        self.run(command);
+    /// Starts or restarts etcdr through the command `wrapper`.
+    pub fn start_by(&mut self, fixture: &Backup, wrapper: &[&str]) {
+        let command = wrapped(&self.command(fixture, &[]), wrapper);
+        self.spawn(command);
     }
 
-    fn command(&self, place: &Backup, more: &[&str]) -> Command {
-        let file = self.file.display().to_string();
-        let mut command = place.command(&[&["node", "--config", &file], more].concat());
+    fn command(&self, fixture: &Backup, extra_args: &[&str]) -> Command {
+        let config_path = self.config_path.display().to_string();
+        let mut command =
+            fixture.command(&[&["node", "--config", &config_path], extra_args].concat());
         for name in ["ETCDR_REPOSITORY", "ETCDR_IDENTITY"] {
             command.env_remove(name);
         }
@@ -121,35 +134,34 @@ impl Node {
         command
     }
 
-    fn run(&mut self, mut command: Command) {
-        self.running = None;
-        let old = self.said();
-        std::fs::write(self.log.with_extension("old"), old).expect("a log file");
-        self.running = Some(Running::start(&mut command, &self.log));
+    fn spawn(&mut self, mut command: Command) {
+        self.process = None;
+        let earlier_log = self.said();
+        std::fs::write(self.log_path.with_extension("old"), earlier_log).expect("a log file");
+        self.process = Some(Running::start(&mut command, &self.log_path));
     }
 
-    /// Asks the node something by the command line.
+    /// Runs an `etcdr node` subcommand with this node's configuration.
     #[must_use]
-    pub fn ask(&self, place: &Backup, words: &[&str]) -> Said {
-        let file = self.file.display().to_string();
-        place.run(&[&["node"], words, &["--config", &file]].concat())
+    pub fn ask(&self, fixture: &Backup, args: &[&str]) -> Said {
+        let config_path = self.config_path.display().to_string();
+        fixture.run(&[&["node"], args, &["--config", &config_path]].concat())
     }
 
-    /// The process of etcdr.
+    /// Returns the etcdr process.
     ///
     /// # Panics
-    /// When it was not started.
+    /// Panics if the node has not been started.
     pub fn process(&mut self) -> &mut Running {
-        self.running.as_mut().expect("the node was started")
+        self.process.as_mut().expect("the node was started")
     }
 
-    /// SIGKILL for etcdr; its etcd runs on.
+    /// Kills etcdr with SIGKILL, leaving its etcd running.
     pub fn kill(&mut self) {
-        self.running = None;
-        // What it last said is not said of the next one.
+        self.process = None;
     }
 
-    /// SIGKILL for etcd.
+    /// Kills the node's etcd with SIGKILL, and waits for it to exit.
     pub fn kill_etcd(&self) {
         if let Some(pid) = self.etcd_pid() {
             run(Path::new("/bin/kill"), &["-9".to_owned(), pid.to_string()]);
@@ -157,7 +169,7 @@ impl Node {
         }
     }
 
-    /// What the node says that it does; null before it says anything.
+    /// Returns the contents of the node's `status.json`, or null if the file is missing or invalid.
     #[must_use]
     pub fn status(&self) -> Value {
         let file = self.state("status.json");
@@ -167,79 +179,83 @@ impl Node {
             .unwrap_or_default()
     }
 
-    /// Process id of etcd, where the node runs one.
+    /// Returns the process ID of the node's etcd, or `None` if etcd is not running.
     #[must_use]
     pub fn etcd_pid(&self) -> Option<i64> {
         let pid = self.status()["etcd_pid"].as_i64()?;
-        let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-        line.contains(&self.data_dir().display().to_string()).then_some(pid)
+        let cmdline = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        cmdline.contains(&self.data_dir().display().to_string()).then_some(pid)
     }
 
-    /// Waits for a phase, with these words in its reason.
+    /// Waits until the node is in `phase` and the reason in its status contains `reason`.
     #[track_caller]
-    pub fn is(&self, phase: &str, why: &str) {
-        let so = || {
+    pub fn is(&self, phase: &str, reason: &str) {
+        let is_in_phase = || {
             let status = self.status();
             status["phase"] == phase
-                && status["why"].as_str().is_some_and(|text| text.contains(why))
+                && status["why"].as_str().is_some_and(|text| text.contains(reason))
         };
-        until(&format!("{} is {phase}: {why}", self.name), so, || {
+        until(&format!("{} is {phase}: {reason}", self.name), is_in_phase, || {
             format!("{:#}\n{}", self.status(), self.said())
         });
     }
 
-    /// A file of its state folder.
+    /// Returns the path of a file in the node's state directory.
     #[must_use]
     pub fn state(&self, name: &str) -> PathBuf {
         Path::new(self.config["node"]["state_dir"].as_str().unwrap_or_default()).join(name)
     }
 
-    /// Its data directory.
+    /// Returns etcd's data directory.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.config["node"]["flags"]["data-dir"].as_str().unwrap_or_default().into()
     }
 
-    /// All that etcdr and etcd wrote.
+    /// Returns the combined output of etcdr and etcd, including earlier runs.
     #[must_use]
     pub fn said(&self) -> String {
-        let old = std::fs::read_to_string(self.log.with_extension("old")).unwrap_or_default();
-        old + &std::fs::read_to_string(&self.log).unwrap_or_default()
+        let earlier_log =
+            std::fs::read_to_string(self.log_path.with_extension("old")).unwrap_or_default();
+        earlier_log + &std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    /// Waits until etcdr hears signals. Before that, one ends it as it ends any program.
+    /// Waits until etcdr has installed its SIGTERM handler. Until then, the signal would terminate
+    /// etcdr immediately.
     ///
     /// # Panics
-    /// When it does not start.
+    /// Panics if the handler is not installed in time.
     #[track_caller]
     pub fn hears(&mut self) {
+        /// The bit for SIGTERM in the `SigCgt` mask of `/proc/<pid>/status`.
+        const SIGTERM_BIT: u64 = 1 << 14;
+
         let pid = self.process().id();
-        let caught = || {
+        let caught_signals = || {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
-            u64::from_str_radix(caught.trim(), 16).ok()
+            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+            u64::from_str_radix(mask.trim(), 16).ok()
         };
-        const TERM: u64 = 1 << 14;
-        let hears = || caught().is_some_and(|caught| caught & TERM != 0);
-        until("etcdr hears signals", hears, || self.said());
+        let handles_sigterm = || caught_signals().is_some_and(|mask| mask & SIGTERM_BIT != 0);
+        until("etcdr hears signals", handles_sigterm, || self.said());
     }
 
-    /// Ends etcdr and etcd as a person does.
+    /// Stops etcdr and its etcd gracefully with SIGTERM.
     ///
     /// # Panics
-    /// When they do not end.
+    /// Panics if etcdr does not exit successfully in time.
     #[track_caller]
     pub fn stop(&mut self) {
         self.hears();
-        let mut running = self.running.take().expect("the node was started");
-        running.signal("TERM");
-        assert_eq!(running.wait(), 0, "{}", self.said());
+        let mut process = self.process.take().expect("the node was started");
+        process.signal("TERM");
+        assert_eq!(process.wait(), 0, "{}", self.said());
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.running = None;
+        self.process = None;
         std::thread::sleep(Duration::from_millis(1));
         if let Some(pid) = self.etcd_pid() {
             run(Path::new("/bin/kill"), &["-9".to_owned(), pid.to_string()]);

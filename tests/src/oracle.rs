@@ -1,4 +1,4 @@
-//! Everything that a cluster holds, as etcd's own tools print it: a restore must not change it.
+//! Reads the entire contents of a cluster with `etcdctl`, to check that a restore preserves them.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,32 @@ use serde_json::Value;
 
 use crate::etcd::Cluster;
 
-/// The contents of a cluster at one moment.
+/// The keys, leases, users and roles of a cluster at one point in time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct State {
-    /// Every key with its value, lease, and create, modification and version numbers.
+    /// Every key with its value, lease, version, and create and mod revisions.
     pub keys: BTreeMap<String, Value>,
-    /// Every lease with its granted time and its keys.
+    /// Every lease with its granted TTL and its keys.
     pub leases: BTreeMap<String, Value>,
-    /// Users with their roles, roles with their permissions.
+    /// Every user with their roles, and every role with its permissions.
     pub auth: BTreeMap<String, Value>,
 }
 
 impl State {
-    /// Asks the cluster.
+    /// Reads the current contents of `cluster`.
     ///
     /// # Panics
-    /// When it does not answer.
+    /// Panics if the cluster does not respond.
     #[must_use]
     pub fn of(cluster: &Cluster) -> Self {
-        Self { keys: keys_at(cluster, None), leases: leases(cluster), auth: auth(cluster) }
+        Self {
+            keys: keys_at(cluster, None),
+            leases: read_leases(cluster),
+            auth: read_auth(cluster),
+        }
     }
 
-    /// What differs, for messages: the first few names.
+    /// Describes up to five entries that differ from `other`, for use in assertion messages.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Vec<String> {
         let maps = [
@@ -35,22 +39,25 @@ impl State {
             ("lease", &self.leases, &other.leases),
             ("auth", &self.auth, &other.auth),
         ];
-        let mut found = Vec::new();
-        for (kind, mine, theirs) in maps {
-            let names = mine.keys().chain(theirs.keys().filter(|name| !mine.contains_key(*name)));
-            for name in names.filter(|name| mine.get(*name) != theirs.get(*name)) {
-                let (a, b) = (shown(mine.get(name)), shown(theirs.get(name)));
-                found.push(format!("{kind} {name}: {a} / {b}"));
+
+        let mut differences = Vec::new();
+        for (kind, ours, theirs) in maps {
+            let names = ours.keys().chain(theirs.keys().filter(|name| !ours.contains_key(*name)));
+            for name in names.filter(|name| ours.get(*name) != theirs.get(*name)) {
+                let our_value = describe_value(ours.get(name));
+                let their_value = describe_value(theirs.get(name));
+                differences.push(format!("{kind} {name}: {our_value} / {their_value}"));
             }
         }
-        found.truncate(5);
-        found
+
+        differences.truncate(5);
+        differences
     }
 
-    /// Fails unless the other state is the same.
+    /// Asserts that `other` has the same contents.
     ///
     /// # Panics
-    /// When it is not, with the first differences.
+    /// Panics if the contents differ. The message lists the first differences.
     #[track_caller]
     pub fn assert_same(&self, other: &Self) {
         let difference = self.difference(other);
@@ -59,48 +66,49 @@ impl State {
     }
 }
 
-fn shown(value: Option<&Value>) -> String {
+fn describe_value(value: Option<&Value>) -> String {
     let text = value.map_or_else(|| "absent".to_owned(), Value::to_string);
     text.chars().take(200).collect()
 }
 
-/// All keys, now or at an older revision.
+/// Returns all keys at `revision`, or at the current revision if it is `None`.
 ///
 /// # Panics
-/// When the cluster does not answer.
+/// Panics if the cluster does not respond.
 #[must_use]
 pub fn keys_at(cluster: &Cluster, revision: Option<i64>) -> BTreeMap<String, Value> {
-    let at = format!("--rev={}", revision.unwrap_or(0));
-    let answer = cluster.ask(&["get", "", "--prefix", &at]);
-    let rows = answer["kvs"].as_array().cloned().unwrap_or_default();
-    rows.into_iter().map(|row| (row["key"].as_str().unwrap_or_default().to_owned(), row)).collect()
+    let revision_flag = format!("--rev={}", revision.unwrap_or(0));
+    let response = cluster.ask(&["get", "", "--prefix", &revision_flag]);
+    let kvs = response["kvs"].as_array().cloned().unwrap_or_default();
+    kvs.into_iter().map(|kv| (kv["key"].as_str().unwrap_or_default().to_owned(), kv)).collect()
 }
 
-fn leases(cluster: &Cluster) -> BTreeMap<String, Value> {
+fn read_leases(cluster: &Cluster) -> BTreeMap<String, Value> {
     let text = cluster.ctl(&["lease", "list"]);
     let ids = text.lines().filter(|line| line.len() >= 15 && !line.contains(' '));
     let ids = ids.map(|line| line.trim().to_owned());
-    let mut found = BTreeMap::new();
+
+    let mut leases = BTreeMap::new();
     for id in ids {
         let mut lease = cluster.ask(&["lease", "timetolive", &id, "--keys"]);
         let mut keys = lease["keys"].as_array().cloned().unwrap_or_default();
         keys.sort_by_key(ToString::to_string);
         let granted = lease["granted-ttl"].take();
-        found.insert(id, serde_json::json!({ "granted": granted, "keys": keys }));
+        leases.insert(id, serde_json::json!({ "granted": granted, "keys": keys }));
     }
-    found
+    leases
 }
 
-fn auth(cluster: &Cluster) -> BTreeMap<String, Value> {
-    let mut found = BTreeMap::new();
+fn read_auth(cluster: &Cluster) -> BTreeMap<String, Value> {
+    let mut entries = BTreeMap::new();
     for kind in ["user", "role"] {
         for name in cluster.ctl(&[kind, "list"]).lines() {
-            let mut answer = cluster.ask(&[kind, "get", name]);
-            if let Some(map) = answer.as_object_mut() {
+            let mut response = cluster.ask(&[kind, "get", name]);
+            if let Some(map) = response.as_object_mut() {
                 map.remove("header");
             }
-            found.insert(format!("{kind} {name}"), answer);
+            entries.insert(format!("{kind} {name}"), response);
         }
     }
-    found
+    entries
 }

@@ -1,4 +1,4 @@
-//! Runs programs: to their end with a deadline, or in the background until dropped.
+//! Runs child processes, either to completion with a timeout or in the background until dropped.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -9,23 +9,23 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Longest that any one program may take.
-pub const DEADLINE: Duration = Duration::from_secs(180);
+/// The maximum time to wait for a process to exit.
+pub const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The outcome of a program that has ended.
+/// The exit code and output of a finished process.
 #[derive(Clone)]
 pub struct Said {
-    /// The command line, for messages.
+    /// The command line, for assertion messages.
     pub command: String,
-    /// Exit code; -1 for one that a signal ended.
+    /// The exit code, or -1 if a signal terminated the process.
     pub code: i32,
-    /// Standard output.
+    /// The bytes written to stdout.
     pub stdout: Vec<u8>,
-    /// Standard error.
+    /// The text written to stderr.
     pub stderr: String,
 }
 
-/// As a person would have seen it.
+/// Prints the output as text rather than as bytes.
 impl fmt::Debug for Said {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { command, code, stderr, .. } = self;
@@ -34,25 +34,25 @@ impl fmt::Debug for Said {
 }
 
 impl Said {
-    /// Standard output as text.
+    /// Returns stdout as text.
     #[must_use]
     pub fn stdout_text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
-    /// Gives it back after checking that the program succeeded.
+    /// Asserts that the process succeeded, and returns `self`.
     ///
     /// # Panics
-    /// When it did not.
+    /// Panics if the exit code is not 0.
     #[track_caller]
     pub fn ok(self) -> Self {
         self.ends_with(0)
     }
 
-    /// Gives it back after checking that the program ended with this exit code.
+    /// Asserts that the process exited with `code`, and returns `self`.
     ///
     /// # Panics
-    /// When it did not.
+    /// Panics if the exit code differs.
     #[track_caller]
     pub fn ends_with(self, code: i32) -> Self {
         assert_eq!(
@@ -67,41 +67,43 @@ impl Said {
         self
     }
 
-    /// Gives it back after checking that standard error contains this text, in upper or lower case.
+    /// Asserts that stderr contains `expected`, ignoring case and line wrapping, and returns
+    /// `self`.
     ///
     /// # Panics
-    /// When it does not.
+    /// Panics if stderr does not contain the text.
     #[track_caller]
-    pub fn saying(self, part: &str) -> Self {
-        let text = self.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    pub fn saying(self, expected: &str) -> Self {
+        let unwrapped = self.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
-            text.to_lowercase().contains(&part.to_lowercase()),
-            "`{}` did not say {part:?} but:\n{}",
+            unwrapped.to_lowercase().contains(&expected.to_lowercase()),
+            "`{}` did not say {expected:?} but:\n{}",
             self.command,
             self.stderr
         );
         self
     }
 
-    /// Checks that the JSON report has a notice with this code, and that standard error shows it.
+    /// Asserts that the JSON report has a notice with this code, and that stderr contains its text.
     ///
     /// # Panics
-    /// If either lacks the notice.
+    /// Panics if the report or stderr lacks the notice.
     #[track_caller]
     pub fn with_notice(self, code: &str) -> Self {
         let report = self.json();
         self.saying(&notice(&report, code).split_whitespace().collect::<Vec<_>>().join(" "))
     }
 
-    /// Standard output as JSON.
+    /// Parses stdout as JSON.
     ///
     /// # Panics
-    /// When it is not JSON.
+    /// Panics if stdout is not valid JSON.
     #[must_use]
     #[track_caller]
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|error| {
-            let (stdout, stderr) = (self.stdout_text(), &self.stderr);
+            let stdout = self.stdout_text();
+            let stderr = &self.stderr;
             panic!("`{}` did not print JSON ({error}): {stdout}{stderr}", self.command)
         })
     }
@@ -110,20 +112,18 @@ impl Said {
 /// Returns the text of the notice with this code in a report, or in the plan of a restore receipt.
 ///
 /// # Panics
-/// If there is no such notice.
+/// Panics if there is no such notice.
 #[track_caller]
 pub fn notice<'a>(report: &'a serde_json::Value, code: &str) -> &'a str {
     let notices = report.get("plan").unwrap_or(report)["notices"].as_array();
-    let found = notices.into_iter().flatten().find(|notice| notice["code"] == code);
-    let Some(found) = found else { panic!("no notice {code} in {report:#}") };
-    found["text"].as_str().expect("a notice has a text")
+    let matching = notices.into_iter().flatten().find(|notice| notice["code"] == code);
+    let Some(matching) = matching else { panic!("no notice {code} in {report:#}") };
+    matching["text"].as_str().expect("a notice has a text")
 }
 
-/// A command for a test to run: a clean environment but for `PATH`. Whatever it is told of a store,
-/// it asks no metadata service of this machine.
+/// Creates a command whose environment is empty except for `PATH`.
 ///
-/// # Panics
-/// When the current directory or `PATH` is unusable.
+/// The EC2 metadata service is disabled, so that no storage configuration makes a test query it.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "the tests' one place that starts processes")]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
@@ -133,13 +133,14 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// A command whose program, arguments, environment and directory stay, but which another program
-/// starts: `words` come before it.
+/// Returns a command that runs `inner` through the command `wrapper`, with the same environment and
+/// working directory.
 #[must_use]
-pub fn wrapped(inner: &Command, words: &[&str]) -> Command {
-    let (first, rest) = words.split_first().expect("a program that starts it");
-    let mut outer = command(first);
-    outer.args(rest).arg(inner.get_program()).args(inner.get_args());
+pub fn wrapped(inner: &Command, wrapper: &[&str]) -> Command {
+    let (program, wrapper_args) = wrapper.split_first().expect("a program that starts it");
+    let mut outer = command(program);
+    outer.args(wrapper_args).arg(inner.get_program()).args(inner.get_args());
+
     for (name, value) in inner.get_envs() {
         match value {
             Some(value) => outer.env(name, value),
@@ -152,126 +153,133 @@ pub fn wrapped(inner: &Command, words: &[&str]) -> Command {
     outer
 }
 
-/// Runs a program to its end.
+/// Runs a program to completion.
 ///
 /// # Panics
-/// When it cannot be started or takes longer than [`DEADLINE`].
+/// Panics if the program cannot be started or runs longer than [`PROCESS_TIMEOUT`].
 pub fn run<A: AsRef<OsStr>>(program: &Path, args: &[A]) -> Said {
     let mut command = command(program);
     command.args(args);
     finish(&mut command, &[])
 }
 
-/// Runs a prepared command to its end, feeding it `input`.
+/// Runs `command` to completion with `input` on stdin.
 ///
 /// # Panics
-/// When it cannot be started or takes longer than [`DEADLINE`].
+/// Panics if the command cannot be started or runs longer than [`PROCESS_TIMEOUT`].
 pub fn finish(command: &mut Command, input: &[u8]) -> Said {
-    let name = name(command);
+    let command_line = format_command_line(command);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot run `{name}`: {error}"));
+    let mut child =
+        command.spawn().unwrap_or_else(|error| panic!("cannot run `{command_line}`: {error}"));
+
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let input = input.to_vec();
-    // A program may end without reading all of its input.
+    // The process may exit without reading all of its input.
     let writer = thread::spawn(move || drop(stdin.write_all(&input)));
-    let stdout = collect(child.stdout.take().expect("stdout is piped"));
-    let stderr = collect(child.stderr.take().expect("stderr is piped"));
-    let status = wait(&mut child, DEADLINE);
-    let said = Said {
+    let stdout = spawn_reader(child.stdout.take().expect("stdout is piped"));
+    let stderr = spawn_reader(child.stderr.take().expect("stderr is piped"));
+
+    let status = wait_with_timeout(&mut child, PROCESS_TIMEOUT);
+    let output = Said {
         code: status.and_then(|status| status.code()).unwrap_or(-1),
         stdout: stdout.join().unwrap_or_default(),
         stderr: String::from_utf8_lossy(&stderr.join().unwrap_or_default()).into_owned(),
-        command: name,
+        command: command_line,
     };
     drop(writer.join());
-    assert!(status.is_some(), "`{}` took too long; it said:\n{}", said.command, said.stderr);
-    said
+
+    assert!(status.is_some(), "`{}` took too long; it said:\n{}", output.command, output.stderr);
+    output
 }
 
-fn name(command: &Command) -> String {
+fn format_command_line(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>().join(" ")
 }
 
-fn collect(mut from: impl Read + Send + 'static) -> thread::JoinHandle<Vec<u8>> {
+fn spawn_reader(mut pipe: impl Read + Send + 'static) -> thread::JoinHandle<Vec<u8>> {
     thread::spawn(move || {
-        let mut all = Vec::new();
-        drop(from.read_to_end(&mut all));
-        all
+        let mut bytes = Vec::new();
+        drop(pipe.read_to_end(&mut bytes));
+        bytes
     })
 }
 
-/// Waits for the end; after the deadline the child is killed and nothing is returned.
-fn wait(child: &mut Child, deadline: Duration) -> Option<ExitStatus> {
+/// Waits for `child` to exit. If the timeout expires, kills the child and returns `None`.
+fn wait_with_timeout(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
     let start = Instant::now();
-    let mut pause = Duration::from_millis(1);
-    while start.elapsed() < deadline {
+    let mut poll_interval = Duration::from_millis(1);
+    while start.elapsed() < timeout {
         if let Some(status) = child.try_wait().expect("a child can be waited for") {
             return Some(status);
         }
-        thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(20));
+        thread::sleep(poll_interval);
+        poll_interval = (poll_interval * 2).min(Duration::from_millis(20));
     }
+
     drop(child.kill());
     drop(child.wait());
     None
 }
 
-/// A program in the background, killed when dropped.
+/// A background process, which is killed when dropped.
 #[derive(Debug)]
 pub struct Running {
     child: Child,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
 impl Running {
-    /// Starts it; both its outputs are written to the file `log`.
+    /// Starts `command` with stdout and stderr redirected to the file `log`.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// Panics if the process cannot be started.
     #[must_use]
     pub fn start(command: &mut Command, log: &Path) -> Self {
-        let file = File::create(log).expect("a log file can be made");
-        let twin = file.try_clone().expect("a log file can be shared");
-        command.stdin(Stdio::null()).stdout(file).stderr(twin);
-        let name = name(command);
-        let child = command.spawn().unwrap_or_else(|error| panic!("cannot run `{name}`: {error}"));
-        Self { child, log: log.to_owned() }
+        let stdout = File::create(log).expect("a log file can be made");
+        let stderr = stdout.try_clone().expect("a log file can be shared");
+        command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+
+        let command_line = format_command_line(command);
+        let child =
+            command.spawn().unwrap_or_else(|error| panic!("cannot run `{command_line}`: {error}"));
+        Self { child, log_path: log.to_owned() }
     }
 
-    /// Whether it still runs.
+    /// Returns `true` if the process is still running.
     pub fn alive(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Process id.
+    /// Returns the process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its output so far.
+    /// Returns the output that the process has written so far.
     #[must_use]
     pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+        std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    /// Waits for its end and returns its exit code; -1 for a signal.
+    /// Waits for the process to exit, and returns its exit code, or -1 if a signal terminated it.
     ///
     /// # Panics
-    /// When it takes longer than [`DEADLINE`].
+    /// Panics if the process does not exit within [`PROCESS_TIMEOUT`].
     pub fn wait(&mut self) -> i32 {
-        let status = wait(&mut self.child, DEADLINE);
+        let status = wait_with_timeout(&mut self.child, PROCESS_TIMEOUT);
         status.unwrap_or_else(|| panic!("too slow; it said:\n{}", self.log())).code().unwrap_or(-1)
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Kills the process with SIGKILL and waits for it to exit.
     pub fn kill(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
     }
 
-    /// Sends a signal by its name, such as `INT`.
+    /// Sends the signal `name`, such as `INT`, to the process.
     pub fn signal(&self, name: &str) {
         run(Path::new("/bin/kill"), &[format!("-{name}"), self.id().to_string()]).ok();
     }

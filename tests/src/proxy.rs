@@ -1,5 +1,4 @@
-//! A TCP proxy that fails on purpose: cuts, stalls or slows what flows back after a number of
-//! bytes, and is a network that is cut and healed.
+//! A TCP proxy that simulates network faults: dropped, stalled or slow connections, and outages.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -8,63 +7,65 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// What the proxy does to bytes.
+/// The fault that the proxy injects. Byte limits apply to the total of all connections in both
+/// directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// Forwards all data.
     None,
-    /// Closes the connection that crosses the limit; both ways counted together over all
-    /// connections.
+    /// Closes any connection that would exceed this many bytes.
     CutAfter(u64),
-    /// Stops moving bytes and keeps connections open.
+    /// Stops forwarding at the read that exceeds this many bytes, but keeps connections open.
     StallAfter(u64),
-    /// At most this many bytes a second.
+    /// Limits each direction of a connection to this many bytes per second.
     Slow(u64),
 }
 
-/// A running proxy; it ends when dropped.
+/// A running TCP proxy, which stops when dropped.
 #[derive(Debug)]
 pub struct Proxy {
-    /// `127.0.0.1:port`.
+    /// The proxy's address, such as `127.0.0.1:1234`.
     pub address: String,
     stop: Arc<AtomicBool>,
-    moved: Arc<AtomicU64>,
-    network: Arc<Network>,
+    transferred: Arc<AtomicU64>,
+    connections: Arc<Connections>,
 }
 
-/// Whether anything gets through, and what is connected.
+/// The proxy's connections, and whether an outage is being simulated.
 #[derive(Debug, Default)]
-struct Network {
-    cut: AtomicBool,
+struct Connections {
+    is_cut: AtomicBool,
     sockets: Mutex<Vec<TcpStream>>,
 }
 
-impl Network {
-    /// Keeps what is needed to cut a connection; `false` when it is cut already, and nothing of it
-    /// is kept.
-    fn joins(&self, sockets: [&TcpStream; 2]) -> bool {
-        let mut known = self.sockets.lock().expect("no thread panics with it");
-        if self.cut.load(Ordering::Relaxed) {
+impl Connections {
+    /// Registers a connection so that it can be cut later. During an outage, registers nothing and
+    /// returns `false`.
+    fn try_register(&self, sockets: [&TcpStream; 2]) -> bool {
+        let mut open_sockets = self.sockets.lock().expect("no thread panics with it");
+        if self.is_cut.load(Ordering::Relaxed) {
             return false;
         }
-        known.extend(sockets.into_iter().filter_map(|socket| socket.try_clone().ok()));
+        open_sockets.extend(sockets.into_iter().filter_map(|socket| socket.try_clone().ok()));
         true
     }
 }
 
 impl Proxy {
-    /// Starts a proxy in front of `upstream`, `host:port`.
+    /// Starts a proxy for `upstream` (`host:port`).
     ///
     /// # Panics
-    /// When no port can be had.
+    /// Panics if no port is free.
     #[must_use]
     pub fn start(upstream: &str, fault: Fault) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let (stop, moved, network) = Default::default();
-        let proxy = Self { address, stop, moved, network };
-        let (stop, moved) = (Arc::clone(&proxy.stop), Arc::clone(&proxy.moved));
-        let network = Arc::clone(&proxy.network);
+        let (stop, transferred, connections) = Default::default();
+        let proxy = Self { address, stop, transferred, connections };
+
+        let stop = Arc::clone(&proxy.stop);
+        let transferred = Arc::clone(&proxy.transferred);
+        let connections = Arc::clone(&proxy.connections);
         let upstream = upstream.to_owned();
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -72,94 +73,103 @@ impl Proxy {
                     return;
                 }
                 if let Ok(server) = TcpStream::connect(&upstream)
-                    && network.joins([&client, &server])
+                    && connections.try_register([&client, &server])
                 {
-                    join(&client, &server, fault, &moved, &stop);
+                    start_forwarding(&client, &server, fault, &transferred, &stop);
                 }
             }
         });
         proxy
     }
 
-    /// Cuts the network: connections break, and new ones are closed at once.
+    /// Starts an outage: closes all connections, and closes new ones immediately.
     ///
     /// # Panics
-    /// When a thread of the proxy did.
+    /// Panics if a proxy thread has panicked.
     pub fn cut(&self) {
-        let mut known = self.network.sockets.lock().expect("no thread panics with it");
-        self.network.cut.store(true, Ordering::Relaxed);
-        for socket in known.drain(..) {
-            // It may have ended by itself.
+        let mut open_sockets = self.connections.sockets.lock().expect("no thread panics with it");
+        self.connections.is_cut.store(true, Ordering::Relaxed);
+        for socket in open_sockets.drain(..) {
+            // The connection may already be closed.
             drop(socket.shutdown(Shutdown::Both));
         }
     }
 
-    /// Heals it: new connections get through.
+    /// Ends the outage, so that new connections succeed.
     pub fn heal(&self) {
-        self.network.cut.store(false, Ordering::Relaxed);
+        self.connections.is_cut.store(false, Ordering::Relaxed);
     }
 
-    /// Bytes moved so far, both ways.
+    /// Returns the number of bytes transferred so far, in both directions.
     #[must_use]
     pub fn moved(&self) -> u64 {
-        self.moved.load(Ordering::Relaxed)
+        self.transferred.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        // Wake the accept loop so that it sees the flag.
         drop(TcpStream::connect(&self.address));
     }
 }
 
-fn join(
-    a: &TcpStream,
-    b: &TcpStream,
+fn start_forwarding(
+    client: &TcpStream,
+    server: &TcpStream,
     fault: Fault,
-    moved: &Arc<AtomicU64>,
+    transferred: &Arc<AtomicU64>,
     stop: &Arc<AtomicBool>,
 ) {
-    for (from, to) in [(a, b), (b, a)] {
+    for (from, to) in [(client, server), (server, client)] {
         let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) else { return };
-        let (moved, stop) = (Arc::clone(moved), Arc::clone(stop));
-        thread::spawn(move || pump(from, to, fault, &moved, &stop));
+        let transferred = Arc::clone(transferred);
+        let stop = Arc::clone(stop);
+        thread::spawn(move || forward_bytes(from, to, fault, &transferred, &stop));
     }
 }
 
-fn pump(
+fn forward_bytes(
     mut from: TcpStream,
     mut to: TcpStream,
     fault: Fault,
-    moved: &AtomicU64,
+    transferred: &AtomicU64,
     stop: &AtomicBool,
 ) {
     let mut buffer = [0; 4096];
-    while let Ok(count @ 1..) = from.read(&mut buffer) {
-        let bytes = u64::try_from(count).unwrap_or(0);
-        let before = moved.fetch_add(bytes, Ordering::Relaxed);
-        let pass = match fault {
-            Fault::CutAfter(limit) if before + bytes > limit => limit.saturating_sub(before),
-            _ => bytes,
+    while let Ok(read_len @ 1..) = from.read(&mut buffer) {
+        let read_bytes = u64::try_from(read_len).unwrap_or(0);
+        let total_before = transferred.fetch_add(read_bytes, Ordering::Relaxed);
+        let forward_len = match fault {
+            Fault::CutAfter(limit) if total_before + read_bytes > limit => {
+                limit.saturating_sub(total_before)
+            }
+            _ => read_bytes,
         };
+
         match fault {
-            Fault::StallAfter(limit) if before + bytes > limit => hold(stop),
+            Fault::StallAfter(limit) if total_before + read_bytes > limit => {
+                block_until_stopped(stop);
+            }
             Fault::Slow(rate) => {
-                thread::sleep(Duration::from_micros(bytes * 1_000_000 / rate.max(1)));
+                thread::sleep(Duration::from_micros(read_bytes * 1_000_000 / rate.max(1)));
             }
             _ => {}
         }
-        let pass = usize::try_from(pass).unwrap_or(count);
-        if to.write_all(&buffer[..pass]).is_err() || pass < count {
+
+        let forward_len = usize::try_from(forward_len).unwrap_or(read_len);
+        if to.write_all(&buffer[..forward_len]).is_err() || forward_len < read_len {
             break;
         }
     }
+
     drop(from.shutdown(Shutdown::Both));
     drop(to.shutdown(Shutdown::Both));
 }
 
-/// Holds a connection open without moving anything, until the proxy ends.
-fn hold(stop: &AtomicBool) {
+/// Blocks until the proxy is stopped, which keeps the caller's connection open but idle.
+fn block_until_stopped(stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(Duration::from_millis(20));
     }

@@ -1,6 +1,7 @@
-//! What the S3 server of the tests gets wrong when a test asks for it: refusals in the words of
-//! real stores, conditions that are ignored, checksums that are wanted or not taken, no answer, and
-//! [lies](crate::lies).
+//! Switches that make the test S3 server misbehave like real storage backends.
+//!
+//! The server can return real error responses, ignore write conditions, require or reject
+//! checksums, stop responding, and inject [silent faults](crate::lies).
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -14,65 +15,67 @@ use s3s::Body;
 
 use crate::lies::Lies;
 
-/// A refusal in a store's own words.
+/// A rule that rejects matching requests with an error response of a real storage backend.
 #[derive(Debug, Clone)]
 pub struct Refusal {
-    /// Requests that are refused: those of this method, or all.
+    /// The HTTP method to reject, or `None` for all methods.
     pub method: Option<Method>,
-    /// ... whose path and query hold this text.
+    /// The text that the path and query of a request must contain to be rejected.
     pub part: &'static str,
-    /// The status.
+    /// The HTTP status of the response.
     pub status: u16,
-    /// The code.
+    /// The S3 error code, such as `AccessDenied`.
     pub code: &'static str,
-    /// What else is in the answer, as XML.
+    /// Additional XML elements for the response body.
     pub more: &'static str,
 }
 
-/// The switches of a server; all off at first.
+/// The fault switches of a test S3 server. All are off by default.
 #[derive(Debug, Default)]
 pub struct Quirks {
-    /// `If-None-Match` is ignored: whatever is there is written over.
+    /// Ignores `If-None-Match`, so that conditional writes overwrite existing objects.
     pub ignores_condition: AtomicBool,
-    /// `If-None-Match` is refused.
+    /// Rejects requests that have an `If-None-Match` header.
     pub refuses_condition: AtomicBool,
-    /// Lists do not show manifests, as where they are late.
+    /// Omits snapshot manifests from listings, to simulate eventual consistency.
     pub lists_late: AtomicBool,
-    /// Requests are taken and never answered, as by a process that was stopped.
+    /// Accepts requests but never responds, like a suspended process.
     pub is_frozen: AtomicBool,
-    /// Uploads of snapshot data wait until this is cleared. All other requests are served.
+    /// Blocks uploads of snapshot data until cleared. All other requests are served.
     pub blocks_images: AtomicBool,
-    /// The number of uploads that have had to wait for `blocks_images`.
+    /// The number of uploads that `blocks_images` has blocked.
     pub blocked_images: AtomicU64,
-    /// Milliseconds that pass before each request is looked at.
+    /// The delay before each request is handled, in milliseconds.
     pub delay: AtomicU64,
-    /// Seconds that the store's clock is behind, as its lists show it.
+    /// The number of seconds to subtract from the modification times in listings.
     pub clock_behind: AtomicI64,
-    /// Every second conditional write is answered with a conflict.
+    /// Rejects every second conditional write with a conflict.
     pub conflicts: AtomicBool,
-    /// Every second write is done, and answered with an error: whoever asked tries it again.
+    /// Responds to every second write with an error after applying it, so that the client retries.
     pub loses_answers: AtomicBool,
-    /// Writes without a checksum are refused, as by a bucket with a default retention.
+    /// Rejects writes without a checksum, like a bucket with a default Object Lock retention.
     pub wants_checksum: AtomicBool,
-    /// Writes with a checksum are refused.
+    /// Rejects writes that have a checksum.
     pub refuses_checksum: AtomicBool,
-    /// What is absent is denied, as by Ceph under a policy that allows lists of a prefix.
+    /// Responds with 403 instead of 404 for missing objects, as Ceph does if the policy allows
+    /// listing only a prefix.
     pub denies_absent: AtomicBool,
-    /// The version that answers name, as a bucket that keeps versions does; empty for none.
+    /// The version ID in responses, as in a versioned bucket. If empty, no version ID is sent.
     pub version: Mutex<&'static str>,
-    refusal: Mutex<Option<Refusal>>,
-    /// Lies: a yes to what was not done.
+    rejection: Mutex<Option<Refusal>>,
+    /// The injector for silent faults, such as acknowledged writes that are lost.
     pub lies: Lies,
-    odd: AtomicBool,
+    /// A toggle that selects every second request for the faults that alternate.
+    alternator: AtomicBool,
 }
 
 impl Quirks {
-    /// Refuses requests from now on; `None` ends it.
+    /// Sets the rule for rejecting requests. `None` removes the rule.
     ///
     /// # Panics
-    /// When another thread panicked while it did this.
-    pub fn refuse(&self, refusal: Option<Refusal>) {
-        *self.refusal.lock().expect("no panic before") = refusal;
+    /// Panics if the lock is poisoned.
+    pub fn refuse(&self, rule: Option<Refusal>) {
+        *self.rejection.lock().expect("no panic before") = rule;
     }
 
     /// Delays an upload of snapshot data for as long as `blocks_images` is set.
@@ -81,49 +84,52 @@ impl Quirks {
         if method != Method::PUT || !path.contains("/images/") || !is_blocked() {
             return;
         }
+
         self.blocked_images.fetch_add(1, Ordering::Relaxed);
         while is_blocked() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// A list with the times of a clock that is behind, or without what is new.
-    pub(crate) fn with_clock(&self, list: &str) -> String {
-        let list = if self.lists_late.load(Ordering::Relaxed) {
-            without_manifests(list)
-        } else {
-            list.to_owned()
-        };
+    /// Applies the clock lag to a listing, and removes the manifests if they are hidden.
+    pub(crate) fn rewrite_listing(&self, listing: &str) -> String {
         const TAG: &str = "<LastModified>";
-        let behind = TimeDelta::seconds(self.clock_behind.load(Ordering::Relaxed));
-        let mut parts = list.split(TAG);
+
+        let listing = if self.lists_late.load(Ordering::Relaxed) {
+            without_manifests(listing)
+        } else {
+            listing.to_owned()
+        };
+
+        let lag = TimeDelta::seconds(self.clock_behind.load(Ordering::Relaxed));
+        let mut parts = listing.split(TAG);
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |text, part| {
             let (time, rest) = part.split_once('<').expect("the end of a time");
             let time: DateTime<Utc> = time.parse().expect("a time");
-            let time = (time - behind).to_rfc3339_opts(SecondsFormat::Millis, true);
+            let time = (time - lag).to_rfc3339_opts(SecondsFormat::Millis, true);
             format!("{text}{TAG}{time}<{rest}")
         })
     }
 
-    /// Whether the answer to a request that was carried out is lost.
-    pub(crate) fn loses(&self, writes: bool) -> bool {
-        let on = writes && self.loses_answers.load(Ordering::Relaxed);
-        on && !self.odd.fetch_xor(true, Ordering::Relaxed)
+    /// Returns `true` if the response to a completed request should be replaced with an error.
+    pub(crate) fn should_lose_response(&self, is_write: bool) -> bool {
+        let is_eligible = is_write && self.loses_answers.load(Ordering::Relaxed);
+        is_eligible && !self.alternator.fetch_xor(true, Ordering::Relaxed)
     }
 
-    /// The answer to whoever may not know what is absent.
-    pub(crate) fn shown(&self, answer: Response<Body>) -> Response<Body> {
-        let absent = answer.status() == StatusCode::NOT_FOUND;
-        if absent && self.denies_absent.load(Ordering::Relaxed) {
-            refusal(403, "AccessDenied", "")
+    /// Replaces a 404 response with a 403 response if missing objects are to be denied.
+    pub(crate) fn mask_not_found(&self, response: Response<Body>) -> Response<Body> {
+        let is_missing = response.status() == StatusCode::NOT_FOUND;
+        if is_missing && self.denies_absent.load(Ordering::Relaxed) {
+            error_response(403, "AccessDenied", "")
         } else {
-            answer
+            response
         }
     }
 
-    /// What a bucket with versions adds to the server's own answer.
-    pub(crate) fn add_version(&self, response: &mut Response<Body>) {
+    /// Adds the version ID header of a versioned bucket, if a version ID is set.
+    pub(crate) fn add_version_header(&self, response: &mut Response<Body>) {
         let version = self.version.lock().map_or("", |version| *version);
         if !version.is_empty() {
             let value = HeaderValue::from_static(version);
@@ -131,71 +137,79 @@ impl Quirks {
         }
     }
 
-    /// The answer in place of the server's own. `object` is the file of the object that is asked
-    /// for.
-    pub(crate) fn answer(
+    /// Returns the error response for a request, or `None` if the server should handle it.
+    /// `object_path` is the file that stores the requested object.
+    pub(crate) fn intercept_request(
         &self,
         method: &Method,
         target: &str,
         headers: &HeaderMap,
-        object: &Path,
+        object_path: &Path,
     ) -> Option<Response<Body>> {
-        let on = |switch: &AtomicBool| switch.load(Ordering::Relaxed);
-        let conditional = headers.contains_key("if-none-match");
+        let is_on = |switch: &AtomicBool| switch.load(Ordering::Relaxed);
+        let is_conditional = headers.contains_key("if-none-match");
         let has_checksum = headers.keys().any(|name| name.as_str().starts_with("x-amz-checksum"));
-        let writes = method == Method::PUT && !headers.contains_key("x-amz-copy-source");
-        if writes && on(&self.wants_checksum) && !has_checksum {
-            let more = "<Message>Content-MD5 OR x-amz-checksum- HTTP header is required for Put \
-                        Object requests with Object Lock parameters</Message>";
-            return Some(refusal(400, "InvalidRequest", more));
+        let is_write = method == Method::PUT && !headers.contains_key("x-amz-copy-source");
+
+        if is_write && is_on(&self.wants_checksum) && !has_checksum {
+            let message = "<Message>Content-MD5 OR x-amz-checksum- HTTP header is required for Put \
+                           Object requests with Object Lock parameters</Message>";
+            return Some(error_response(400, "InvalidRequest", message));
         }
-        if on(&self.refuses_checksum) && has_checksum {
-            let more = "<Message>Unsupported header 'x-amz-checksum-sha256' received</Message>";
-            return Some(refusal(400, "InvalidRequest", more));
+        if is_on(&self.refuses_checksum) && has_checksum {
+            let message = "<Message>Unsupported header 'x-amz-checksum-sha256' received</Message>";
+            return Some(error_response(400, "InvalidRequest", message));
         }
-        if conditional && on(&self.refuses_condition) {
-            let more = "<Message>A header you provided implies functionality that is not \
-                        implemented</Message><Header>If-None-Match</Header>";
-            return Some(refusal(501, "NotImplemented", more));
+
+        if is_conditional && is_on(&self.refuses_condition) {
+            let message = "<Message>A header you provided implies functionality that is not \
+                           implemented</Message><Header>If-None-Match</Header>";
+            return Some(error_response(501, "NotImplemented", message));
         }
-        if conditional && on(&self.conflicts) && !self.odd.fetch_xor(true, Ordering::Relaxed) {
-            return Some(refusal(409, "ConditionalRequestConflict", ""));
+        if is_conditional
+            && is_on(&self.conflicts)
+            && !self.alternator.fetch_xor(true, Ordering::Relaxed)
+        {
+            return Some(error_response(409, "ConditionalRequestConflict", ""));
         }
-        if conditional && on(&self.ignores_condition) {
-            // The store below keeps the condition; what is gone is in nobody's way.
-            let _ = std::fs::remove_file(object);
+        if is_conditional && is_on(&self.ignores_condition) {
+            // The underlying server enforces the condition, so remove the object to satisfy it.
+            let _ = std::fs::remove_file(object_path);
         }
-        let refused = self.refusal.lock().ok()?.clone()?;
-        let meant = refused.method.as_ref().is_none_or(|one| one == method);
-        (meant && target.contains(refused.part))
-            .then(|| refusal(refused.status, refused.code, refused.more))
+
+        let rule = self.rejection.lock().ok()?.clone()?;
+        let method_matches =
+            rule.method.as_ref().is_none_or(|rejected_method| rejected_method == method);
+        (method_matches && target.contains(rule.part))
+            .then(|| error_response(rule.status, rule.code, rule.more))
     }
 }
 
-/// A list without the entries of manifests.
-fn without_manifests(list: &str) -> String {
-    let (begin, end) = ("<Contents>", "</Contents>");
-    let parts = list.split_inclusive(end).map(|part| match part.split_once(begin) {
+/// Removes the entries for snapshot manifests from a listing.
+fn without_manifests(listing: &str) -> String {
+    let start_tag = "<Contents>";
+    let end_tag = "</Contents>";
+    let parts = listing.split_inclusive(end_tag).map(|part| match part.split_once(start_tag) {
         Some((before, entry)) if entry.contains("/manifests/") => before,
         _ => part,
     });
     parts.collect()
 }
 
-/// The words of an error under the status of a success.
+/// Returns a response that has status 200 but an error in its body.
 pub(crate) fn error_as_success() -> Response<Body> {
-    let mut response = refusal(200, "InternalError", "<Message>please try again</Message>");
+    let mut response = error_response(200, "InternalError", "<Message>please try again</Message>");
     response.headers_mut().insert("etag", "\"x\"".parse().expect("a header"));
     response
 }
 
-/// That there is no such object.
+/// Returns the 404 response for a missing object.
 pub(crate) fn no_such_key() -> Response<Body> {
-    refusal(404, "NoSuchKey", "")
+    error_response(404, "NoSuchKey", "")
 }
 
-fn refusal(status: u16, code: &str, more: &str) -> Response<Body> {
-    let text = format!("<Error><Code>{code}</Code>{more}<RequestId>TX0</RequestId></Error>");
+fn error_response(status: u16, code: &str, extra_xml: &str) -> Response<Body> {
+    let text = format!("<Error><Code>{code}</Code>{extra_xml}<RequestId>TX0</RequestId></Error>");
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = StatusCode::from_u16(status).expect("a status");
     response

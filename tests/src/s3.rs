@@ -1,5 +1,4 @@
-//! An S3 server in this process, over a temporary directory, plain or with TLS, that fails on
-//! purpose.
+//! An in-process S3 server with optional TLS and fault injection, backed by a temporary directory.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -30,26 +29,26 @@ use crate::certs::Pair;
 use crate::lies::Lie;
 use crate::quirks::{Quirks, error_as_success, no_such_key};
 
-/// The only bucket.
+/// The name of the server's only bucket.
 pub const BUCKET: &str = "backups";
 
-/// Decides which requests are refused, and with what.
+/// A callback that receives a request's method and path, and returns a status to reject it with.
 pub type Rule = Arc<dyn Fn(&Method, &str) -> Option<StatusCode> + Send + Sync>;
 
-/// A running server; it ends when dropped.
+/// A running S3 server, which stops when dropped.
 pub struct S3 {
-    /// `127.0.0.1:port`.
+    /// The server's address, such as `127.0.0.1:1234`.
     pub address: String,
-    /// What it gets wrong when a test asks for it.
+    /// The switches that make the server misbehave.
     pub quirks: Arc<Quirks>,
     root: TempDir,
     rule: Rule,
     tls: Option<TlsAcceptor>,
-    running: Option<Running>,
+    server_thread: Option<ServerThread>,
 }
 
-/// The thread that serves, until it is asked to end.
-struct Running {
+/// The thread that runs the server, and the channel that stops it.
+struct ServerThread {
     stop: oneshot::Sender<()>,
     thread: thread::JoinHandle<()>,
 }
@@ -61,43 +60,46 @@ impl fmt::Debug for S3 {
 }
 
 impl S3 {
-    /// A server that refuses nothing.
+    /// Starts a plain HTTP server that rejects no requests.
     #[must_use]
     pub fn start() -> Self {
         Self::start_with(Arc::new(|_: &Method, _: &str| None), None)
     }
 
-    /// A server with a rule, and TLS when a certificate is given.
+    /// Starts a server that rejects requests according to `rule`, and uses TLS if a certificate is
+    /// given.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// Panics if the server cannot be started.
     #[must_use]
     pub fn start_with(rule: Rule, tls: Option<&Pair>) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         std::fs::create_dir(root.path().join(BUCKET)).expect("a bucket");
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
+
         let mut server = Self {
             address,
             quirks: Arc::default(),
             root,
             rule,
-            tls: tls.map(acceptor),
-            running: None,
+            tls: tls.map(tls_acceptor),
+            server_thread: None,
         };
-        server.run(listener);
+        server.spawn_server_thread(listener);
         server
     }
 
-    fn run(&mut self, listener: std::net::TcpListener) {
-        let service = service(self.root.path().to_owned());
-        let faults = Faults {
+    fn spawn_server_thread(&mut self, listener: std::net::TcpListener) {
+        let service = build_service(self.root.path().to_owned());
+        let faults = FaultLayer {
             rule: Arc::clone(&self.rule),
             quirks: Arc::clone(&self.quirks),
             root: self.root.path().to_owned(),
-            conditional: Arc::default(),
+            conditional_lock: Arc::default(),
         };
         let tls = self.tls.clone();
+
         let (stop, stopped) = oneshot::channel();
         listener.set_nonblocking(true).expect("a listener for tokio");
         let thread = thread::spawn(move || {
@@ -110,39 +112,40 @@ impl S3 {
                 }
             });
         });
-        self.running = Some(Running { stop, thread });
+        self.server_thread = Some(ServerThread { stop, thread });
     }
 
-    /// Stops it: its connections break and nobody listens at its address. What it holds stays.
+    /// Stops the server, which closes its connections and its port. Stored objects are kept.
     pub fn stop(&mut self) {
-        if let Some(Running { stop, thread }) = self.running.take() {
-            // An error says that it has ended already.
+        if let Some(ServerThread { stop, thread }) = self.server_thread.take() {
+            // Sending fails only if the thread has already exited.
             let _ = stop.send(());
             drop(thread.join());
         }
     }
 
-    /// Starts it again at its address, with its objects.
+    /// Restarts the server with the same address and objects.
     ///
     /// # Panics
-    /// When somebody else has taken its port.
+    /// Panics if another socket has taken the port.
     pub fn start_again(&mut self) {
         self.stop();
         let listener = std::net::TcpListener::bind(&self.address).expect("the same port");
-        self.run(listener);
+        self.spawn_server_thread(listener);
     }
 
-    /// The repository's URL in its bucket.
+    /// Returns the URL of a repository in the server's bucket.
     #[must_use]
     pub fn url(&self) -> String {
         format!("s3://{BUCKET}/etcd")
     }
 
-    /// The environment variables for a client of this server, or of `address` in front of it.
+    /// Returns the environment variables that make a client connect to `address`, which is the
+    /// address of this server or of a proxy for it.
     #[must_use]
     pub fn env(&self, address: &str) -> Vec<(&'static str, String)> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let [key, secret] = ACCESS;
+        let [key, secret] = CREDENTIALS;
         vec![
             ("AWS_ENDPOINT_URL", format!("{scheme}://{address}")),
             ("AWS_REGION", "us-east-1".to_owned()),
@@ -151,14 +154,14 @@ impl S3 {
         ]
     }
 
-    /// The directory of the bucket: one file an object.
+    /// Returns the bucket's directory, which contains one file per object.
     #[must_use]
     pub fn bucket(&self) -> PathBuf {
         self.root.path().join(BUCKET)
     }
 
-    /// What the server keeps of multipart uploads that were neither completed nor aborted. They are
-    /// beside the bucket, not in it.
+    /// Returns the files of multipart uploads that were neither completed nor aborted. The server
+    /// keeps these files outside the bucket's directory.
     #[must_use]
     pub fn unfinished(&self) -> Vec<String> {
         let mut files = crate::backup::files_under(self.root.path());
@@ -166,7 +169,7 @@ impl S3 {
         files
     }
 
-    /// Keys of all objects in the bucket; the server's own notes left out.
+    /// Returns the keys of all objects in the bucket, excluding the server's metadata files.
     #[must_use]
     pub fn objects(&self) -> Vec<String> {
         let mut files = crate::backup::files_under(&self.bucket());
@@ -177,28 +180,30 @@ impl S3 {
 
 impl Drop for S3 {
     fn drop(&mut self) {
-        // Not waited for: a rule of a test may be asleep in it.
-        if let Some(running) = self.running.take() {
-            let _ = running.stop.send(());
+        // Do not join the thread, because a test's rule may be sleeping on it.
+        if let Some(server_thread) = self.server_thread.take() {
+            let _ = server_thread.stop.send(());
         }
     }
 }
 
-const ACCESS: [&str; 2] = ["test-access-key", "test-secret-key"];
+/// The access key ID and the secret access key that the server accepts.
+const CREDENTIALS: [&str; 2] = ["test-access-key", "test-secret-key"];
 
-fn service(root: PathBuf) -> S3Service {
+fn build_service(root: PathBuf) -> S3Service {
     let store = s3s_fs::FileSystem::new(root).expect("an S3 store over a directory");
     let mut builder = S3ServiceBuilder::new(store);
-    let [key, secret] = ACCESS;
+    let [key, secret] = CREDENTIALS;
     builder.set_auth(SimpleAuth::from_single(key, secret));
     builder.build()
 }
 
-fn acceptor(pair: &Pair) -> TlsAcceptor {
+fn tls_acceptor(pair: &Pair) -> TlsAcceptor {
     let chain = CertificateDer::pem_file_iter(&pair.cert).expect("a certificate file");
     let chain = chain.collect::<Result<Vec<_>, _>>().expect("certificates");
     let key = PrivateKeyDer::from_pem_file(&pair.key).expect("a key");
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("protocol versions")
@@ -208,29 +213,34 @@ fn acceptor(pair: &Pair) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// What stands between a request and the server.
+/// The state needed to inject faults before and after the server handles a request.
 #[derive(Clone)]
-struct Faults {
+struct FaultLayer {
     rule: Rule,
     quirks: Arc<Quirks>,
     root: PathBuf,
-    conditional: Arc<Mutex<()>>,
+    /// Serializes conditional writes. The underlying server checks the condition and writes in
+    /// separate steps, so two concurrent writes could both succeed. It also writes an object and
+    /// its ETag separately. Holds are updated by ETag, so requests for holds take the lock too.
+    conditional_lock: Arc<Mutex<()>>,
 }
 
 async fn serve(
     listener: TcpListener,
     service: S3Service,
-    faults: Faults,
+    faults: FaultLayer,
     tls: Option<TlsAcceptor>,
 ) {
     while let Ok((socket, _)) = listener.accept().await {
-        let (service, faults, tls) = (service.clone(), faults.clone(), tls.clone());
+        let service = service.clone();
+        let faults = faults.clone();
+        let tls = tls.clone();
         tokio::spawn(async move {
             match tls {
-                None => connection(socket, service, faults).await,
+                None => serve_connection(socket, service, faults).await,
                 Some(tls) => {
                     if let Ok(socket) = tls.accept(socket).await {
-                        connection(socket, service, faults).await;
+                        serve_connection(socket, service, faults).await;
                     }
                 }
             }
@@ -238,72 +248,79 @@ async fn serve(
     }
 }
 
-/// Conditional writes run one after the other: the store below checks first and writes then, so
-/// that two at once would both get the answer that they were the first. It also writes an object
-/// and its ETag one after the other: holds, which are changed with it, are read in their turn.
-async fn connection<S>(socket: S, service: S3Service, faults: Faults)
+/// Serves the requests on one connection and injects the configured faults.
+async fn serve_connection<S>(socket: S, service: S3Service, faults: FaultLayer)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let answer = service_fn(move |request: Request<Incoming>| {
-        let refused = (faults.rule)(request.method(), request.uri().path());
-        let (service, faults) = (service.clone(), faults.clone());
+    let handler = service_fn(move |request: Request<Incoming>| {
+        let rejection_status = (faults.rule)(request.method(), request.uri().path());
+        let service = service.clone();
+        let faults = faults.clone();
         async move {
             if faults.quirks.is_frozen.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
             faults.quirks.wait_while_blocked(request.method(), request.uri().path()).await;
-            let delay = faults.quirks.delay.load(Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(delay)).await;
+            let delay_ms = faults.quirks.delay.load(Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+
             let conditions = ["if-none-match", "if-match"];
-            let conditional = conditions.iter().any(|one| request.headers().contains_key(*one))
+            let needs_lock = conditions.iter().any(|name| request.headers().contains_key(*name))
                 || request.uri().path().contains("/holds/");
-            let _alone = if conditional { Some(faults.conditional.lock().await) } else { None };
-            let object = faults.root.join(request.uri().path().trim_start_matches('/'));
+            let _guard = if needs_lock { Some(faults.conditional_lock.lock().await) } else { None };
+
+            let object_path = faults.root.join(request.uri().path().trim_start_matches('/'));
             let target = request.uri().to_string();
-            let (method, headers) = (request.method(), request.headers());
-            if let Some(answer) = faults.quirks.answer(method, &target, headers, &object) {
-                return Ok::<_, Infallible>(answer);
+            let method = request.method();
+            let headers = request.headers();
+            if let Some(response) =
+                faults.quirks.intercept_request(method, &target, headers, &object_path)
+            {
+                return Ok::<_, Infallible>(response);
             }
-            let writes = method == Method::PUT;
-            let asked = faults.quirks.lies.request(method, &target, &faults.root);
-            let lie = asked.lie();
-            let answer = match (refused, lie) {
-                (Some(status), _) => refusal(status),
+
+            let is_write = method == Method::PUT;
+            let pending = faults.quirks.lies.begin_request(method, &target, &faults.root);
+            let silent_fault = pending.injected_fault();
+            let response = match (rejection_status, silent_fault) {
+                (Some(status), _) => error_response(status),
                 (None, Some(Lie::ErrorBody)) => return Ok(error_as_success()),
                 (None, Some(Lie::Deny)) => return Ok(no_such_key()),
                 (None, _) if target.contains("list-type") => {
-                    with_clock(&faults.quirks, respond(&service, request).await).await
+                    rewrite_listing(&faults.quirks, call_service(&service, request).await).await
                 }
-                (None, _) => respond(&service, request).await,
+                (None, _) => call_service(&service, request).await,
             };
-            let mut answer = asked.answer(lie, answer).await;
-            if faults.quirks.loses(writes) {
-                return Ok(refusal(StatusCode::INTERNAL_SERVER_ERROR));
+
+            let mut response = pending.apply_fault(silent_fault, response).await;
+            if faults.quirks.should_lose_response(is_write) {
+                return Ok(error_response(StatusCode::INTERNAL_SERVER_ERROR));
             }
-            faults.quirks.add_version(&mut answer);
-            Ok(faults.quirks.shown(answer))
+            faults.quirks.add_version_header(&mut response);
+            Ok(faults.quirks.mask_not_found(response))
         }
     });
-    // A client that hangs up in the middle is what the tests are about.
-    drop(Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), answer).await);
+
+    // Errors are ignored, because many tests disconnect in the middle of a request.
+    drop(Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), handler).await);
 }
 
-async fn respond(service: &S3Service, request: Request<Incoming>) -> Response<Body> {
-    let answer = hyper::service::Service::call(service, request).await;
-    answer.unwrap_or_else(|_| refusal(StatusCode::INTERNAL_SERVER_ERROR))
+async fn call_service(service: &S3Service, request: Request<Incoming>) -> Response<Body> {
+    let response = hyper::service::Service::call(service, request).await;
+    response.unwrap_or_else(|_| error_response(StatusCode::INTERNAL_SERVER_ERROR))
 }
 
-/// A list as a clock that is behind writes it.
-async fn with_clock(quirks: &Quirks, answer: Response<Body>) -> Response<Body> {
-    let (mut parts, body) = answer.into_parts();
+/// Applies [`Quirks::rewrite_listing`] to the body of a listing response.
+async fn rewrite_listing(quirks: &Quirks, response: Response<Body>) -> Response<Body> {
+    let (mut parts, body) = response.into_parts();
     let bytes = body.collect().await.expect("a list in memory").to_bytes();
     parts.headers.remove("content-length");
-    let text = quirks.with_clock(&String::from_utf8_lossy(&bytes));
+    let text = quirks.rewrite_listing(&String::from_utf8_lossy(&bytes));
     Response::from_parts(parts, Body::from(text))
 }
 
-fn refusal(status: StatusCode) -> Response<Body> {
+fn error_response(status: StatusCode) -> Response<Body> {
     let code = if status == StatusCode::FORBIDDEN { "AccessDenied" } else { "InternalError" };
     let text = format!("<Error><Code>{code}</Code><Message>refused by the test</Message></Error>");
     let mut response = Response::new(Body::from(text));

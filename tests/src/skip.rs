@@ -1,4 +1,4 @@
-//! Checks that cannot run on this host, for lack of privileges or tools.
+//! Reports checks that cannot run on this host because privileges or tools are missing.
 //!
 //! libtest has no status for a test that skips at run time. Each skip is therefore appended to the
 //! file in `ETCDR_TEST_SKIP_LOG`, which `scripts/test` prints at the end of the run.
@@ -13,7 +13,7 @@ use crate::process::run;
 /// Records that the current test skips some or all of its checks.
 ///
 /// # Panics
-/// When the skip log cannot be written.
+/// Panics if the skip log cannot be written.
 #[expect(clippy::print_stderr, reason = "shown by `cargo test -- --nocapture`")]
 pub fn record(reason: &str) {
     let thread = std::thread::current();
@@ -26,16 +26,16 @@ pub fn record(reason: &str) {
     }
 }
 
-/// Like [`record`], for a prerequisite that CI must provide.
+/// Records a skip like [`record`], for a prerequisite that CI must provide.
 ///
 /// # Panics
-/// Under `CI=true`.
+/// Panics if `CI` is set to `true`.
 pub fn record_unless_ci(reason: &str) {
     assert_ne!(env::var("CI").as_deref(), Ok("true"), "CI must not skip this test: {reason}");
     record(reason);
 }
 
-/// Returns whether an optional tool is installed, and records a skip if it is not.
+/// Returns `true` if an optional tool is installed. Otherwise, records a skip.
 #[must_use]
 pub fn has_optional_tool(name: &str) -> bool {
     let installed = is_installed(name);
@@ -45,10 +45,10 @@ pub fn has_optional_tool(name: &str) -> bool {
     installed
 }
 
-/// Returns whether all these tools are installed, and records a skip if they are not.
+/// Returns `true` if all these tools are installed. Otherwise, records a skip.
 ///
 /// # Panics
-/// Under `CI=true`, when one is missing.
+/// Panics if a tool is missing and `CI` is set to `true`.
 #[must_use]
 pub fn has_tools(names: &[&str]) -> bool {
     let missing: Vec<_> = names.iter().copied().filter(|name| !is_installed(name)).collect();

@@ -1,4 +1,4 @@
-//! Snapshot files of real etcd, each with the contents of its cluster. They are made once a run.
+//! Snapshot files written by real etcd, which are created once per run and shared between tests.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,68 +9,75 @@ use crate::oracle::State;
 use crate::versions::EtcdVersion;
 use crate::workload::{self, Load};
 
-/// A snapshot file made with `etcdctl snapshot save`, and the contents of its cluster.
+/// A snapshot file saved by `etcdctl snapshot save`, and the contents of its source cluster.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// The file.
+    /// The path of the snapshot file.
     pub file: PathBuf,
-    /// A copy of `member/snap/db` of the stopped member.
+    /// The path of a copy of `member/snap/db`, taken after the member was killed.
     pub raw: PathBuf,
-    /// Contents of the cluster.
+    /// The contents of the cluster at the time of the snapshot.
     pub state: State,
-    /// Revisions of the load.
+    /// The final revision and the compact revision of the workload.
     pub load: Load,
-    /// HashKV of the live member at the last revision, and the compact revision it depends on.
+    /// The HashKV that the live member reported at the final revision, and its compact revision.
     pub hash: (u64, i64),
 }
 
 impl Source {
-    /// The snapshot of this version, shared by all tests of a test binary.
+    /// Returns the snapshot for an etcd version, creating it on first use. All tests in a test
+    /// binary share the result.
     ///
     /// # Panics
-    /// When etcd refuses something.
+    /// Panics if an etcd request fails.
     #[must_use]
     pub fn of(version: &EtcdVersion) -> Arc<Self> {
-        static MADE: OnceLock<Mutex<BTreeMap<String, Arc<Source>>>> = OnceLock::new();
-        let made = MADE.get_or_init(Mutex::default);
-        // A test that failed here says so itself; the others go on.
-        let mut made = made.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        Arc::clone(made.entry(version.text()).or_insert_with(|| Arc::new(make(version))))
+        static CACHE: OnceLock<Mutex<BTreeMap<String, Arc<Source>>>> = OnceLock::new();
+
+        let cache = CACHE.get_or_init(Mutex::default);
+        // Ignore poisoning, so that a test that panicked here does not fail the other tests.
+        let mut cache = cache.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        Arc::clone(
+            cache.entry(version.text()).or_insert_with(|| Arc::new(create_snapshot(version))),
+        )
     }
 
-    /// Bytes of the snapshot file.
+    /// Returns the contents of the snapshot file.
     ///
     /// # Panics
-    /// When it is gone.
+    /// Panics if the file cannot be read.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         std::fs::read(&self.file).expect("the snapshot file")
     }
 }
 
-fn make(version: &EtcdVersion) -> Source {
-    // Shared by a whole process and so never dropped: kept under the target directory, one a
-    // binary, and made anew by the next run.
-    let test = std::env::current_exe().expect("the path of this test");
-    let name = test.file_name().and_then(|name| name.to_str()).unwrap_or("test");
-    // Without cargo's hash: a rebuilt test takes the place of the one before.
+fn create_snapshot(version: &EtcdVersion) -> Source {
+    // The snapshot is shared by the whole process and never dropped, so it cannot use a temporary
+    // directory. Each test binary has a directory under `.cache/tests` that the next run replaces.
+    let current_exe = std::env::current_exe().expect("the path of this test");
+    let name = current_exe.file_name().and_then(|name| name.to_str()).unwrap_or("test");
+    // Strip Cargo's hash, so that a rebuilt test binary reuses the same directory.
     let name = name.rsplit_once('-').map_or(name, |(name, _)| name);
+
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../.cache/tests")
         .join(name)
         .join(version.text());
     drop(std::fs::remove_dir_all(&dir));
     std::fs::create_dir_all(&dir).expect("a directory");
+
     let mut cluster = Cluster::new(version, 1, &dir);
     let load = workload::write(&cluster, 42, 24);
     let file = dir.join("snapshot.db");
     cluster.ctl(&["snapshot", "save", &file.display().to_string()]);
     let hash = cluster.hash_kv(load.revision)[0];
     let state = State::of(&cluster);
-    let data = cluster.members[0].data_dir.clone();
+
+    let data_dir = cluster.members[0].data_dir.clone();
     cluster.kill();
     let raw = dir.join("raw.db");
-    std::fs::copy(data.join("member/snap/db"), &raw).expect("a copy of the database");
-    drop(std::fs::remove_dir_all(data));
+    std::fs::copy(data_dir.join("member/snap/db"), &raw).expect("a copy of the database");
+    drop(std::fs::remove_dir_all(data_dir));
     Source { file, raw, state, load, hash }
 }

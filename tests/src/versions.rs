@@ -1,4 +1,4 @@
-//! Every etcd that can be found here.
+//! Finds the etcd versions that are installed on this host.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -6,62 +6,66 @@ use std::sync::OnceLock;
 
 use crate::{process, skip};
 
-/// One etcd: its version and the directory with its `etcd`, `etcdctl` and, from 3.5 on, `etcdutl`.
+/// An installed etcd version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EtcdVersion {
-    /// Major, minor, patch.
+    /// The major, minor and patch numbers.
     pub number: (u32, u32, u32),
-    /// Where its programs are.
+    /// The directory that contains `etcd`, `etcdctl` and, since 3.5, `etcdutl`.
     pub dir: PathBuf,
 }
 
 impl EtcdVersion {
-    /// `3.5.30`.
+    /// Returns the full version, such as `3.5.30`.
     #[must_use]
     pub fn text(&self) -> String {
         format!("{}.{}.{}", self.number.0, self.number.1, self.number.2)
     }
 
-    /// `3.5`.
+    /// Returns the major and minor version, such as `3.5`.
     #[must_use]
     pub fn minor(&self) -> String {
         format!("{}.{}", self.number.0, self.number.1)
     }
 
-    /// Path of one of its programs.
+    /// Returns the path of one of this version's binaries.
     #[must_use]
     pub fn tool(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// The official tool that restores a snapshot file: `etcdutl`, or `etcdctl` where that is
-    /// older.
+    /// Returns the path of the tool that restores snapshots: `etcdutl`, or `etcdctl` in versions
+    /// without `etcdutl`.
     #[must_use]
     pub fn restorer(&self) -> PathBuf {
-        let utl = self.tool("etcdutl");
-        if utl.exists() { utl } else { self.tool("etcdctl") }
+        let etcdutl = self.tool("etcdutl");
+        if etcdutl.exists() { etcdutl } else { self.tool("etcdctl") }
     }
 }
 
-/// All of them, oldest first: those in `.cache/etcd`, those of `ETCDR_TEST_ETCD` (directories
-/// separated by colons), and, when there are none, the one of `ETCD_BIN_DIR` or `PATH`.
+/// Returns all installed etcd versions, oldest first.
+///
+/// The search covers `.cache/etcd` and the colon-separated directories in `ETCDR_TEST_ETCD`. If
+/// these contain no etcd, the first one in `ETCD_BIN_DIR` or `PATH` is used.
 ///
 /// # Panics
-/// When there is none.
+/// Panics if no etcd is installed.
 #[must_use]
 pub fn versions() -> &'static [EtcdVersion] {
-    static FOUND: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
-    FOUND.get_or_init(|| {
-        let found = find();
-        assert!(!found.is_empty(), "cannot find etcd: run `make setup`, or set ETCD_BIN_DIR");
-        found
+    static VERSIONS: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
+    VERSIONS.get_or_init(|| {
+        let installed = find_installed_versions();
+        assert!(!installed.is_empty(), "cannot find etcd: run `make setup`, or set ETCD_BIN_DIR");
+        installed
     })
 }
 
-/// All but the newest, oldest first. Records a skip if there are none.
+/// Returns all installed versions except the newest, oldest first. Records a skip if etcd 3.4 or
+/// 3.5 is missing.
 ///
 /// # Panics
-/// Under `CI=true` when etcd 3.4 or 3.5 is missing, so that CI cannot pass without testing both.
+/// Panics if etcd 3.4 or 3.5 is missing under `CI=true`, so that CI cannot pass without testing
+/// both.
 #[must_use]
 pub fn older() -> &'static [EtcdVersion] {
     let all = versions();
@@ -74,8 +78,8 @@ pub fn older() -> &'static [EtcdVersion] {
     &all[..all.len() - 1]
 }
 
-/// Declares the tests for a function that takes an [`EtcdVersion`]: `newest_etcd` in the quick tier
-/// and `older_etcd` in the extended one.
+/// Declares two tests for a function that takes an [`EtcdVersion`]: `newest_etcd` in the quick tier
+/// and `older_etcd` in the extended tier.
 #[macro_export]
 macro_rules! test_each_version {
     ($name:ident) => {
@@ -94,43 +98,56 @@ macro_rules! test_each_version {
     };
 }
 
-/// The newest of them.
+/// Returns the newest installed etcd version.
 #[must_use]
 pub fn newest() -> &'static EtcdVersion {
     &versions()[versions().len() - 1]
 }
 
-/// The oldest of them.
+/// Returns the oldest installed etcd version.
 #[must_use]
 pub fn oldest() -> &'static EtcdVersion {
     &versions()[0]
 }
 
-fn find() -> Vec<EtcdVersion> {
-    let cache = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.cache/etcd");
-    let cached = cache.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let named = env::var_os("ETCDR_TEST_ETCD").unwrap_or_default();
-    let mut found: Vec<_> =
-        cached.chain(env::split_paths(&named)).filter_map(|dir| look(&dir)).collect();
-    if found.is_empty() {
+fn find_installed_versions() -> Vec<EtcdVersion> {
+    let cache_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.cache/etcd");
+    let cached_dirs =
+        cache_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let configured_dirs = env::var_os("ETCDR_TEST_ETCD").unwrap_or_default();
+    let mut installed: Vec<_> = cached_dirs
+        .chain(env::split_paths(&configured_dirs))
+        .filter_map(|dir| probe_directory(&dir))
+        .collect();
+
+    if installed.is_empty() {
         let path = env::var_os("PATH").unwrap_or_default();
-        let own = env::var_os("ETCD_BIN_DIR").map(PathBuf::from);
-        found.extend(own.into_iter().chain(env::split_paths(&path)).find_map(|dir| look(&dir)));
+        let bin_dir = env::var_os("ETCD_BIN_DIR").map(PathBuf::from);
+        installed.extend(
+            bin_dir
+                .into_iter()
+                .chain(env::split_paths(&path))
+                .find_map(|dir| probe_directory(&dir)),
+        );
     }
-    found.sort();
-    found.dedup_by(|a, b| a.number == b.number);
-    found
+
+    installed.sort();
+    installed.dedup_by(|a, b| a.number == b.number);
+    installed
 }
 
-fn look(dir: &Path) -> Option<EtcdVersion> {
+/// Returns the etcd version in `dir`, or `None` if `etcd` or `etcdctl` is missing or the version
+/// cannot be parsed.
+fn probe_directory(dir: &Path) -> Option<EtcdVersion> {
     let etcd = dir.join("etcd");
     if !etcd.exists() || !dir.join("etcdctl").exists() {
         return None;
     }
-    let said = process::run(&etcd, &["--version"]);
-    let text = said.stdout_text();
-    let digits = text.lines().find_map(|line| line.strip_prefix("etcd Version: "))?;
-    let mut parts = digits.split(['.', '-', '+']).map_while(|part| part.trim().parse().ok());
+
+    let output = process::run(&etcd, &["--version"]);
+    let text = output.stdout_text();
+    let version_text = text.lines().find_map(|line| line.strip_prefix("etcd Version: "))?;
+    let mut parts = version_text.split(['.', '-', '+']).map_while(|part| part.trim().parse().ok());
     let number = (parts.next()?, parts.next()?, parts.next()?);
     Some(EtcdVersion { number, dir: dir.to_owned() })
 }

@@ -1,4 +1,5 @@
-//! Looks up the phrases of etcdr's messages in `tests/wording.txt`, which describes its format.
+//! Looks up phrases from etcdr's messages in `tests/wording.txt`. That file documents its own
+//! format.
 //!
 //! Use a phrase only where no exit code, JSON field, notice code or metric identifies the outcome.
 //! The file is read at run time, so editing it needs no rebuild.
@@ -16,7 +17,7 @@ static PHRASES: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
 /// Returns the phrase with this name.
 ///
 /// # Panics
-/// If there is no such phrase, or it has placeholders.
+/// Panics if there is no such phrase, or it has placeholders.
 #[must_use]
 #[track_caller]
 pub fn wording(name: &str) -> &'static str {
@@ -28,13 +29,13 @@ pub fn wording(name: &str) -> &'static str {
 /// Returns the phrase with this name, with `values` in place of `{0}`, `{1}` and so on.
 ///
 /// # Panics
-/// If there is no such phrase, or its placeholders do not match the values.
+/// Panics if there is no such phrase, or its placeholders do not match the values.
 #[must_use]
 #[track_caller]
 pub fn wording_with(name: &str, values: &[&dyn Display]) -> String {
     let mut phrase = template(name).to_owned();
-    let surplus = format!("{{{}}}", values.len());
-    assert!(!phrase.contains(&surplus), "{name} needs more values: {phrase}");
+    let unfilled_placeholder = format!("{{{}}}", values.len());
+    assert!(!phrase.contains(&unfilled_placeholder), "{name} needs more values: {phrase}");
 
     for (index, value) in values.iter().enumerate() {
         let placeholder = format!("{{{index}}}");
@@ -47,7 +48,7 @@ pub fn wording_with(name: &str, values: &[&dyn Display]) -> String {
 /// Returns the name and the phrase of each entry in the text of `wording.txt`.
 ///
 /// # Panics
-/// If a line is not blank, a comment or an entry.
+/// Panics if a line is not blank, a comment or an entry.
 pub fn entries(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(|line| line.split_once(" = ").unwrap_or_else(|| panic!("not an entry: {line}")))
