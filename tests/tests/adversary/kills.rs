@@ -1,6 +1,7 @@
-//! SIGKILL at a random moment of every command that writes, on a disk with room and on one that is
-//! full: what was there is there, what is listed is whole, and the next run works.
-//! `ETCDR_TEST_ROUNDS=200` for the full number.
+//! Kills every writing command with SIGKILL at a random time, on both a normal and a full disk.
+//!
+//! After each kill, existing snapshots must remain, every listed snapshot must be intact, and the
+//! next run must succeed. Set `ETCDR_TEST_ROUNDS=200` for a full run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,204 +16,243 @@ use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{namespaces, rounds, versions};
 
-/// A command that writes. `{old}` is the oldest snapshot, `{place}` where it may write a file.
-struct Verb {
+/// A command that writes files or objects. In `args`, `{old}` stands for the oldest snapshot,
+/// `{place}` for the output directory and `{recipient}` for the public key.
+struct WritingCommand {
     name: &'static str,
-    words: &'static [&'static str],
-    /// Whether it takes snapshots away.
-    deletes: bool,
+    args: &'static [&'static str],
+    /// Whether the command is expected to remove snapshots.
+    deletes_snapshots: bool,
 }
 
-const fn verb(name: &'static str, words: &'static [&'static str]) -> Verb {
-    Verb { name, words, deletes: false }
+const fn non_deleting(name: &'static str, args: &'static [&'static str]) -> WritingCommand {
+    WritingCommand { name, args, deletes_snapshots: false }
 }
 
-const VERBS: [Verb; 13] = [
-    verb("save", &["snapshot", "save"]),
-    verb("import", &["snapshot", "import", "file.db"]),
-    verb("export", &["snapshot", "export", "latest", "{place}/out.db"]),
-    verb("restore", &["restore", "latest", "--name", "m0", "--data-dir", "{place}/m0"]),
-    verb("hold", &["snapshot", "hold", "latest", "--reason", "a test"]),
-    verb("release", &["snapshot", "hold", "latest", "--release"]),
-    verb("audit", &["audit", "--level", "object"]),
-    verb("sign", &["repository", "sign"]),
-    verb("accept", &["repository", "accept", "--recipient", "{recipient}"]),
-    verb("keygen", &["keygen", "--dir", "{place}/keys"]),
-    verb("init", &["--repository", "file://{place}/new", "init", "--recipient", "{recipient}"]),
-    Verb { name: "delete", words: &["snapshot", "delete", "{old}", "--yes"], deletes: true },
-    Verb { name: "prune", words: &["prune", "--keep-last", "3", "--grace", "0s"], deletes: true },
+const COMMANDS: [WritingCommand; 13] = [
+    non_deleting("save", &["snapshot", "save"]),
+    non_deleting("import", &["snapshot", "import", "file.db"]),
+    non_deleting("export", &["snapshot", "export", "latest", "{place}/out.db"]),
+    non_deleting("restore", &["restore", "latest", "--name", "m0", "--data-dir", "{place}/m0"]),
+    non_deleting("hold", &["snapshot", "hold", "latest", "--reason", "a test"]),
+    non_deleting("release", &["snapshot", "hold", "latest", "--release"]),
+    non_deleting("audit", &["audit", "--level", "object"]),
+    non_deleting("sign", &["repository", "sign"]),
+    non_deleting("accept", &["repository", "accept", "--recipient", "{recipient}"]),
+    non_deleting("keygen", &["keygen", "--dir", "{place}/keys"]),
+    non_deleting(
+        "init",
+        &["--repository", "file://{place}/new", "init", "--recipient", "{recipient}"],
+    ),
+    WritingCommand {
+        name: "delete",
+        args: &["snapshot", "delete", "{old}", "--yes"],
+        deletes_snapshots: true,
+    },
+    WritingCommand {
+        name: "prune",
+        args: &["prune", "--keep-last", "3", "--grace", "0s"],
+        deletes_snapshots: true,
+    },
 ];
 
-struct Yard {
-    place: Backup,
-    /// Where files are written; removed after each round.
-    out: PathBuf,
+/// A signed repository and a running etcd, on which commands are killed.
+struct KillFixture {
+    backup: Backup,
+    /// The directory for output files, which is emptied before each round.
+    output_dir: PathBuf,
     cluster: Cluster,
 }
 
-impl Yard {
-    /// `disk` is where the repository and everything else is written.
+impl KillFixture {
+    /// Creates the fixture, with the repository and the output directory on `disk` if one is given.
     fn new(disk: Option<&Path>) -> Self {
-        let mut place = Backup::without_repository();
-        let cluster = Cluster::new(versions::newest(), 1, &place.dir().join("live"));
+        let mut backup = Backup::without_repository();
+        let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
         write_bulk(&cluster, 41, 4);
-        place.watch(&cluster);
-        let disk = disk.map_or_else(|| place.dir().to_owned(), Path::to_owned);
-        place.repository = format!("file://{}", disk.join("repository").display());
-        place.set("ETCDR_REPOSITORY", &place.repository.clone());
-        place.set("ETCDR_SIGNING_KEY", &place.path("keys/signing.key"));
-        place.set("ETCDR_PUBLIC_KEY", &place.path("keys/signing.pub"));
-        place.run(&["init", "--recipient", &place.recipient()]).ok();
-        let yard = Self { place, out: disk.join("out"), cluster };
-        yard.refill();
-        yard.place.run(&["snapshot", "export", "latest", "file.db"]).ok();
-        yard
+        backup.watch(&cluster);
+
+        let disk = disk.map_or_else(|| backup.dir().to_owned(), Path::to_owned);
+        backup.repository = format!("file://{}", disk.join("repository").display());
+        backup.set("ETCDR_REPOSITORY", &backup.repository.clone());
+        backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+        backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+        backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+
+        let fixture = Self { backup, output_dir: disk.join("out"), cluster };
+        fixture.ensure_snapshots();
+        fixture.backup.run(&["snapshot", "export", "latest", "file.db"]).ok();
+        fixture
     }
 
-    /// Enough snapshots that some can go.
-    fn refill(&self) {
-        while self.place.ids().len() < 4 {
+    /// Saves snapshots until there are four, so that the deleting commands have some to remove.
+    fn ensure_snapshots(&self) {
+        while self.backup.ids().len() < 4 {
             next_second();
-            self.place.save();
+            self.backup.save();
         }
     }
 
-    fn words(&self, verb: &Verb) -> Vec<String> {
-        let (ids, recipient) = (self.place.ids(), self.place.recipient());
-        let out = self.out.display().to_string();
-        let filled = |word: &&str| {
-            let word = word.replace("{place}", &out).replace("{recipient}", &recipient);
-            word.replace("{old}", ids.last().expect("a snapshot"))
+    /// Returns the arguments of `command` with the placeholders filled in.
+    fn expand_args(&self, command: &WritingCommand) -> Vec<String> {
+        let ids = self.backup.ids();
+        let recipient = self.backup.recipient();
+        let output_dir = self.output_dir.display().to_string();
+
+        let expand = |arg: &&str| {
+            let arg = arg.replace("{place}", &output_dir).replace("{recipient}", &recipient);
+            arg.replace("{old}", ids.last().expect("a snapshot"))
         };
-        verb.words.iter().map(filled).collect()
+        command.args.iter().map(expand).collect()
     }
 
-    /// One round; whether the command was still at work when it was killed.
-    fn round(&self, verb: &Verb, rng: &mut Rng, longest: Duration, filler: Option<&Path>) -> bool {
-        drop(fs::remove_dir_all(&self.out));
-        fs::create_dir_all(&self.out).unwrap();
-        self.refill();
-        let (before, words) = (self.ids(), self.words(verb));
-        let words: Vec<_> = words.iter().map(String::as_str).collect();
+    /// Runs `command`, kills it after a random delay below `max_delay`, and checks the result.
+    /// Returns `true` if the command was still running when it was killed.
+    fn kill_and_check(
+        &self,
+        command: &WritingCommand,
+        rng: &mut Rng,
+        max_delay: Duration,
+        filler: Option<&Path>,
+    ) -> bool {
+        drop(fs::remove_dir_all(&self.output_dir));
+        fs::create_dir_all(&self.output_dir).unwrap();
+        self.ensure_snapshots();
+        let before = self.ids();
+        let args = self.expand_args(command);
+        let args: Vec<_> = args.iter().map(String::as_str).collect();
         if let Some(filler) = filler {
-            fill(filler, rng);
+            fill_disk(filler, rng);
         }
-        let mut running = self.place.spawn(&words);
-        let micros = u64::try_from(longest.as_micros()).unwrap();
+
+        let mut running = self.backup.spawn(&args);
+        let micros = u64::try_from(max_delay.as_micros()).unwrap();
         std::thread::sleep(Duration::from_micros(rng.next_u64() % micros));
-        let killed = running.alive();
+        let was_running = running.alive();
         running.kill();
-        let context = format!("{}: {}", verb.name, running.log());
+        let context = format!("{}: {}", command.name, running.log());
         filler.iter().for_each(|filler| drop(fs::remove_file(filler)));
 
         let after = self.ids();
         let lost = before.difference(&after).count();
-        assert!(lost == 0 || verb.deletes, "{context}: {before:?} {after:?}");
+        assert!(lost == 0 || command.deletes_snapshots, "{context}: {before:?} {after:?}");
         for id in &after {
-            self.place.run(&["verify", id, "--level", "object"]).ok();
+            self.backup.run(&["verify", id, "--level", "object"]).ok();
         }
-        self.assert_nothing_half(&context);
-        // What was done already is said to be so; everything else is done now.
-        let again = self.place.run(&words);
-        let done = matches!(again.code, 0 | 3) || self.is_done(verb, &again);
-        assert!(done, "{context}\nagain: {again:?}");
-        killed
+        self.assert_no_partial_files(&context);
+
+        // The rerun must succeed, or fail only because the killed run had already finished.
+        let rerun = self.backup.run(&args);
+        let is_complete = matches!(rerun.code, 0 | 3) || self.was_completed(command, &rerun);
+        assert!(is_complete, "{context}\nagain: {rerun:?}");
+        was_running
     }
 
     fn ids(&self) -> BTreeSet<String> {
-        self.place.ids().into_iter().collect()
+        self.backup.ids().into_iter().collect()
     }
 
-    /// Whether it is refused because the killed command had done it.
-    fn is_done(&self, verb: &Verb, again: &Said) -> bool {
-        let there = |name: &str| self.out.join(name).exists();
-        match verb.name {
-            "export" => there("out.db"),
-            "restore" => there("m0"),
-            "keygen" => files_under(&self.out.join("keys")).len() == 4,
-            "init" => there("new/etcdr.json"),
-            "delete" => again.stderr.contains(wording("snapshot.none")),
+    /// Returns `true` if the killed run completed its work, which explains why the rerun failed.
+    fn was_completed(&self, command: &WritingCommand, rerun: &Said) -> bool {
+        let exists = |name: &str| self.output_dir.join(name).exists();
+        match command.name {
+            "export" => exists("out.db"),
+            "restore" => exists("m0"),
+            "keygen" => files_under(&self.output_dir.join("keys")).len() == 4,
+            "init" => exists("new/etcdr.json"),
+            "delete" => rerun.stderr.contains(wording("snapshot.none")),
             _ => false,
         }
     }
 
-    /// Files that people use are whole or not there.
-    fn assert_nothing_half(&self, context: &str) {
-        let out = self.out.join("out.db");
-        if out.exists() {
-            let file = out.display().to_string();
-            self.place.run(&["verify", "--file", &file, "--level", "content"]).ok();
+    /// Asserts that the exported file and the generated keys are either complete or absent.
+    fn assert_no_partial_files(&self, context: &str) {
+        let export = self.output_dir.join("out.db");
+        if export.exists() {
+            let file = export.display().to_string();
+            self.backup.run(&["verify", "--file", &file, "--level", "content"]).ok();
         }
-        // Half a set has a mark, by which the next run takes it away.
-        let keys = files_under(&self.out.join("keys"));
-        let marked = keys.iter().any(|name| name == ".etcdr-keygen");
-        assert!(marked || matches!(keys.len(), 0 | 4), "{context}: {keys:?}");
+
+        // An incomplete set of keys has a marker file, which lets the next run remove it.
+        let keys = files_under(&self.output_dir.join("keys"));
+        let has_marker = keys.iter().any(|name| name == ".etcdr-keygen");
+        assert!(has_marker || matches!(keys.len(), 0 | 4), "{context}: {keys:?}");
     }
 }
 
-/// Leaves between nothing and 8 MiB free.
-fn fill(filler: &Path, rng: &mut Rng) {
+/// Fills the disk with the file `filler`, leaving up to 8 MiB free.
+fn fill_disk(filler: &Path, rng: &mut Rng) {
     drop(fs::write(filler, rng.bytes(64 << 20)));
     let size = filler.metadata().map_or(0, |file| file.len());
-    let less = rng.next_u64() % (8 << 20);
+    let free_bytes = rng.next_u64() % (8 << 20);
     let file = fs::File::options().write(true).open(filler).unwrap();
-    file.set_len(size.saturating_sub(if less.is_multiple_of(3) { 0 } else { less })).unwrap();
+    file.set_len(size.saturating_sub(if free_bytes.is_multiple_of(3) { 0 } else { free_bytes }))
+        .unwrap();
 }
 
-fn kill_all(disk: Option<&Path>, count: usize, seed: u64) {
-    let yard = Yard::new(disk);
+/// Runs `count` kill rounds that cycle through all commands, and then audits the repository.
+fn run_kill_rounds(disk: Option<&Path>, count: usize, seed: u64) {
+    let fixture = KillFixture::new(disk);
     let filler = disk.map(|disk| disk.join("filler"));
     let mut rng = Rng(seed);
-    let (mut killed, mut longest) = (0, Vec::new());
-    for verb in &VERBS {
-        drop(fs::remove_dir_all(&yard.out));
-        fs::create_dir_all(&yard.out).unwrap();
-        yard.refill();
-        let words = yard.words(verb);
-        let began = Instant::now();
-        let said = yard.place.run(&words.iter().map(String::as_str).collect::<Vec<_>>());
-        assert!(matches!(said.code, 0 | 3), "{said:?}");
-        longest.push(began.elapsed());
+
+    // Time each command once, so that the kills can be spread over its duration.
+    let mut durations = Vec::new();
+    for command in &COMMANDS {
+        drop(fs::remove_dir_all(&fixture.output_dir));
+        fs::create_dir_all(&fixture.output_dir).unwrap();
+        fixture.ensure_snapshots();
+        let args = fixture.expand_args(command);
+        let start = Instant::now();
+        let output = fixture.backup.run(&args.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(matches!(output.code, 0 | 3), "{output:?}");
+        durations.push(start.elapsed());
     }
-    for (verb, longest) in VERBS.iter().zip(longest).cycle().take(count) {
-        killed += usize::from(yard.round(verb, &mut rng, longest, filler.as_deref()));
+
+    let mut killed = 0;
+    for (command, duration) in COMMANDS.iter().zip(durations).cycle().take(count) {
+        killed +=
+            usize::from(fixture.kill_and_check(command, &mut rng, duration, filler.as_deref()));
     }
+
     eprintln!("{killed} of {count} commands were killed at work");
     assert!(killed > count / 4, "{killed} of {count}: the others were over before");
-    let audited = yard.place.run(&["audit", "--level", "content"]);
-    assert!(matches!(audited.code, 0 | 3), "{audited:?}");
-    drop(yard.cluster);
+    let audit = fixture.backup.run(&["audit", "--level", "content"]);
+    assert!(matches!(audit.code, 0 | 3), "{audit:?}");
+    drop(fixture.cluster);
 }
 
 #[test]
 #[ignore = "extended: randomized loop"]
-fn a_kill_at_any_moment_of_any_command_loses_nothing() {
-    kill_all(None, rounds(VERBS.len()), 42);
+fn killing_any_command_at_a_random_time_loses_nothing() {
+    run_kill_rounds(None, rounds(COMMANDS.len()), 42);
 }
 
-/// Runs itself again in a namespace, with a small file system mounted at `SMALL_DISK`.
+/// Reruns this test in a mount namespace, with a small file system mounted at `SMALL_DISK`.
 #[test]
 #[ignore = "extended: randomized loop"]
-fn a_kill_on_a_full_disk_loses_nothing() {
+fn killing_any_command_on_a_full_disk_loses_nothing() {
     if let Some(disk) = std::env::var_os("SMALL_DISK") {
         let seed = std::env::var("ETCDR_TEST_SEED").ok().and_then(|text| text.parse().ok());
-        return kill_all(Some(Path::new(&disk)), rounds(VERBS.len()), seed.unwrap_or(42));
+        return run_kill_rounds(Some(Path::new(&disk)), rounds(COMMANDS.len()), seed.unwrap_or(42));
     }
     if !namespaces::available() {
         return;
     }
 
     let dir = tempfile::tempdir().unwrap();
-    // One process may not take for ever: many rounds go to several.
-    let (mut left, mut seed) = (rounds(VERBS.len()), 42);
-    while left > 0 {
-        let count = left.min(VERBS.len());
-        on_a_full_disk(dir.path(), count, seed);
-        (left, seed) = (left - count, seed + 1);
+    // Split the rounds over several processes, so that none exceeds the process timeout.
+    let mut remaining = rounds(COMMANDS.len());
+    let mut seed = 42;
+    while remaining > 0 {
+        let count = remaining.min(COMMANDS.len());
+        rerun_on_small_disk(dir.path(), count, seed);
+        remaining -= count;
+        seed += 1;
     }
 }
 
-fn on_a_full_disk(dir: &Path, count: usize, seed: u64) {
+fn rerun_on_small_disk(dir: &Path, count: usize, seed: u64) {
     let script = "mount -t tmpfs -o size=300m none \"$2\" || exit 99
          exec \"$1\" --exact \"$3\" --include-ignored --nocapture";
     let mut unshare = command("unshare");
@@ -222,6 +262,7 @@ fn on_a_full_disk(dir: &Path, count: usize, seed: u64) {
     unshare.env("SMALL_DISK", dir).env("ETCDR_BIN", etcdr_tests::backup::etcdr());
     unshare.env("ETCDR_TEST_ROUNDS", count.to_string());
     unshare.env("ETCDR_TEST_SEED", seed.to_string());
+
     let output = finish(&mut unshare, &[]).ok();
     assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");
     eprintln!("{}", output.stderr);

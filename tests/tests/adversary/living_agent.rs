@@ -1,4 +1,4 @@
-//! What a living agent says of its repository while somebody else writes into it.
+//! Tests that a running agent detects tampering with its repository.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,105 +10,114 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
-use crate::world::edit;
+use crate::world::edit_json;
 
-struct Watched {
-    place: Backup,
+/// A running agent with a signed repository and an etcd cluster.
+struct AgentFixture {
+    backup: Backup,
     agent: Agent,
     socket: String,
     _cluster: Cluster,
 }
 
-impl Watched {
-    /// An agent that has taken one snapshot, and takes no other.
+impl AgentFixture {
+    /// Starts an agent and waits for its first snapshot. Its schedule takes no further snapshots.
     fn new() -> Self {
-        let mut place = Backup::without_repository();
-        let keys = ["signing.key", "signing.pub"].map(|name| place.path(&format!("keys/{name}")));
-        place.set("ETCDR_SIGNING_KEY", &keys[0]);
-        place.set("ETCDR_PUBLIC_KEY", &keys[1]);
-        place.run(&["init", "--recipient", &place.recipient()]).ok();
-        let cluster = Cluster::new(versions::newest(), 1, &place.dir().join("live"));
-        let mut agent = Agent::new(&place, "a", cluster.endpoint(), "@yearly");
+        let mut backup = Backup::without_repository();
+        let keys = ["signing.key", "signing.pub"].map(|name| backup.path(&format!("keys/{name}")));
+        backup.set("ETCDR_SIGNING_KEY", &keys[0]);
+        backup.set("ETCDR_PUBLIC_KEY", &keys[1]);
+        backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+
+        let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
+        let mut agent = Agent::new(&backup, "a", cluster.endpoint(), "@yearly");
         agent.config["repository"]["signing_key"] = json!(keys[0]);
         agent.config["repository"]["public_key"] = json!(keys[1]);
-        agent.config["agent"]["state_dir"] = json!(place.path("state"));
+        agent.config["agent"]["state_dir"] = json!(backup.path("state"));
         agent.write();
-        agent.start(&place);
+        agent.start(&backup);
         agent.says(wording("log.snapshot-saved"));
+
         let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-        let watched = Self { place, agent, socket, _cluster: cluster };
-        watched.until("it is on target", |status| status["newest"]["on_target"] == true);
-        watched
+        let fixture = Self { backup, agent, socket, _cluster: cluster };
+        fixture.refresh_and_wait("it is on target", |status| status["newest"]["on_target"] == true);
+        fixture
     }
 
-    fn root(&self) -> PathBuf {
-        PathBuf::from(self.place.repository.trim_start_matches("file://")).join("default")
+    fn cluster_dir(&self) -> PathBuf {
+        PathBuf::from(self.backup.repository.trim_start_matches("file://")).join("default")
     }
 
-    /// A request that changes nothing makes the agent list the repository at once.
-    fn look(&self) {
-        for verb in ["pause", "resume"] {
-            self.place.run(&["agent", verb, "--all", "--agent", &self.socket]).ok();
+    /// Pauses and resumes the agent, which makes it list the repository immediately.
+    fn trigger_listing(&self) {
+        for subcommand in ["pause", "resume"] {
+            self.backup.run(&["agent", subcommand, "--all", "--agent", &self.socket]).ok();
         }
     }
 
+    /// Makes the agent list the repository, and waits until its status satisfies `condition`.
     #[track_caller]
-    fn until(&self, what: &str, so: impl Fn(&Value) -> bool) {
-        self.look();
-        self.until_by_itself(what, so);
+    fn refresh_and_wait(&self, description: &str, condition: impl Fn(&Value) -> bool) {
+        self.trigger_listing();
+        self.wait_for_status(description, condition);
     }
 
+    /// Waits until the agent's status satisfies `condition`, without triggering a listing.
     #[track_caller]
-    fn until_by_itself(&self, what: &str, so: impl Fn(&Value) -> bool) {
-        until(what, || so(&self.agent.status()), || self.agent.status().to_string());
+    fn wait_for_status(&self, description: &str, condition: impl Fn(&Value) -> bool) {
+        until(description, || condition(&self.agent.status()), || self.agent.status().to_string());
     }
 }
 
-fn warns(status: &Value, code: &str) -> bool {
-    status["warnings"].as_array().unwrap().iter().any(|one| one["code"] == code)
+fn has_warning(status: &Value, code: &str) -> bool {
+    status["warnings"].as_array().unwrap().iter().any(|warning| warning["code"] == code)
 }
 
 #[test]
 #[ignore = "extended: slow"]
-fn a_living_agent_notices_what_somebody_does_to_its_repository() {
-    let watched = Watched::new();
-    let id = watched.place.ids().remove(0);
-    let kept = watched.place.path("kept");
-    let images = watched.root().join("images");
-    crate::world::copy_tree(&watched.root(), kept.as_ref());
+fn running_agent_detects_tampering_with_its_repository() {
+    let fixture = AgentFixture::new();
+    let id = fixture.backup.ids().remove(0);
+    let saved_copy = fixture.backup.path("kept");
+    let images = fixture.cluster_dir().join("images");
+    crate::world::copy_tree(&fixture.cluster_dir(), saved_copy.as_ref());
 
-    // Dated in the future, and not signed: it does not count, and the true one still does.
-    let manifest = watched.root().join(format!("manifests/{id}.json"));
-    let forged = id.replacen(&id[..4], "9999", 1);
-    let place = watched.root().join(format!("manifests/{forged}.json"));
-    fs::copy(&manifest, &place).unwrap();
-    edit(&place, |value| value["id"] = json!(forged));
-    watched.until("the true one is the newest", |status| {
+    // An unsigned manifest dated in the future is ignored, and the genuine snapshot stays the
+    // newest.
+    let manifest = fixture.cluster_dir().join(format!("manifests/{id}.json"));
+    let forged_id = id.replacen(&id[..4], "9999", 1);
+    let forged_manifest = fixture.cluster_dir().join(format!("manifests/{forged_id}.json"));
+    fs::copy(&manifest, &forged_manifest).unwrap();
+    edit_json(&forged_manifest, |value| value["id"] = json!(forged_id));
+    fixture.refresh_and_wait("the true one is the newest", |status| {
         status["newest"]["id"] == id.as_str() && status["newest"]["on_target"] == true
     });
-    fs::remove_file(place).unwrap();
+    fs::remove_file(forged_manifest).unwrap();
 
-    // The image alone: the manifest still says that there is a snapshot. The agent looks for it
-    // each minute, and each 10 s while a pause holds. The list that the pause caused is over by
-    // then.
-    let pause =
-        |verb| watched.place.run(&["agent", verb, "--all", "--agent", &watched.socket]).ok();
-    pause("pause");
+    // Delete only the snapshot data, so that the manifest still exists. The agent checks the data
+    // every minute, or every 10 s while paused. The sleep lets the listing that the pause triggers
+    // finish first.
+    let run_agent_command = |subcommand| {
+        fixture.backup.run(&["agent", subcommand, "--all", "--agent", &fixture.socket]).ok()
+    };
+    run_agent_command("pause");
     std::thread::sleep(std::time::Duration::from_secs(2));
     fs::remove_dir_all(&images).unwrap();
-    watched.until_by_itself("there is none", |status| {
-        status["newest"]["on_target"] == false && warns(status, "snapshots.missing")
+    fixture.wait_for_status("there is none", |status| {
+        status["newest"]["on_target"] == false && has_warning(status, "snapshots.missing")
     });
-    pause("resume");
-    let page = watched.agent.get("/").1;
+    run_agent_command("resume");
+
+    let page = fixture.agent.get("/").1;
     assert!(page.contains(wording("status.snapshot-data-missing")), "{page}");
-    assert!(watched.agent.get("/metrics").1.contains("etcdr_on_target 0"));
-    crate::world::copy_tree(kept.as_ref(), &watched.root());
-    watched.until("it is over", |status| {
-        status["newest"]["on_target"] == true && !warns(status, "snapshots.missing")
+    assert!(fixture.agent.get("/metrics").1.contains("etcdr_on_target 0"));
+
+    crate::world::copy_tree(saved_copy.as_ref(), &fixture.cluster_dir());
+    fixture.refresh_and_wait("it is over", |status| {
+        status["newest"]["on_target"] == true && !has_warning(status, "snapshots.missing")
     });
 
-    // All of it. (For a minute the agent takes a snapshot of its own for newer than a list.)
-    fs::remove_dir_all(watched.root()).unwrap();
-    watched.until("it is missed", |status| warns(status, "snapshots.missing"));
+    // Delete everything. For one minute, the agent trusts its own latest snapshot over a listing.
+    fs::remove_dir_all(fixture.cluster_dir()).unwrap();
+    fixture.refresh_and_wait("it is missed", |status| has_warning(status, "snapshots.missing"));
 }

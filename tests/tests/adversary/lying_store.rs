@@ -1,5 +1,7 @@
-//! A store that lies: every kind of object that a command writes, deletes, reads or lists, and
-//! every lie about it. Which kinds these are, the server hears from the command itself.
+//! Tests that no command reports false success when the storage backend fails silently.
+//!
+//! Each command first runs without faults, while the server records the kinds of objects that it
+//! writes, deletes, reads and lists. Every applicable fault is then injected for each of them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,12 +20,12 @@ use etcdr_tests::s3::S3;
 use etcdr_tests::versions;
 use serde_json::Value;
 
-use crate::compare;
+use crate::assert_matches_table;
 use crate::world::copy_tree;
 
-/// What writes into a repository, and what reads images. `{held}` is a snapshot that is held,
-/// `{free}` one that is not, `{new}` a path where nothing is.
-const VERBS: [(&str, &[&str]); 13] = [
+/// The commands that write to a repository or read snapshot data. `{held}` stands for a snapshot
+/// with a hold, `{free}` for one without, and `{new}` for a path that does not exist.
+const COMMANDS: [(&str, &[&str]); 13] = [
     ("init", &["init", "--recipient", "{recipient}"]),
     ("sign", &["repository", "sign"]),
     ("save", &["snapshot", "save"]),
@@ -39,242 +41,279 @@ const VERBS: [(&str, &[&str]); 13] = [
     ("restore", &["restore", "{free}", "--name", "m", "--data-dir", "{new}"]),
 ];
 
-/// Servers that lie at once.
-const AT_ONCE: usize = 6;
+/// The number of fixtures, each with its own S3 server, that run concurrently.
+const CONCURRENCY: usize = 6;
 
-/// A store with snapshots, and a machine that knows it. Both can be put back.
-struct Bench {
+/// An S3 repository with snapshots and a host with local state for it. Both can be reset.
+struct StoreFixture {
     s3: S3,
-    place: Backup,
-    held: String,
-    free: String,
+    backup: Backup,
+    held_id: String,
+    unheld_id: String,
     recipient: String,
-    file: String,
+    snapshot_file: String,
 }
 
-impl Bench {
+impl StoreFixture {
     fn new(cluster: &Cluster) -> Self {
         let s3 = S3::start();
-        let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
-        place.watch(cluster);
-        place.set("ETCDR_SIGNING_KEY", &place.path("keys/signing.key"));
-        place.set("ETCDR_PUBLIC_KEY", &place.path("keys/signing.pub"));
-        place.run(&["repository", "sign"]).ok();
+        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+        backup.watch(cluster);
+        backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+        backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+        backup.run(&["repository", "sign"]).ok();
+
         let save = || {
             next_second();
-            place.save()
+            backup.save()
         };
-        let (held, free, _) = (save(), save(), save());
-        place.run(&["snapshot", "hold", &held, "--reason", "a test"]).ok();
-        let file = place.path("file.db");
-        place.run(&["snapshot", "export", "latest", &file]).ok();
+        let held_id = save();
+        let unheld_id = save();
+        save();
+        backup.run(&["snapshot", "hold", &held_id, "--reason", "a test"]).ok();
+
+        let snapshot_file = backup.path("file.db");
+        backup.run(&["snapshot", "export", "latest", &snapshot_file]).ok();
         let config = format!(
             "repository:\n  url: {}\n  retry_for: 200ms\netcd:\n  endpoint: {}\n",
             s3.url(),
             cluster.endpoint()
         );
-        fs::write(place.path("etcdr.yaml"), config).unwrap();
-        let bench = Self { recipient: place.recipient(), s3, place, held, free, file };
-        for (from, kept) in bench.kept() {
-            copy_tree(&from, &kept);
+        fs::write(backup.path("etcdr.yaml"), config).unwrap();
+
+        let fixture =
+            Self { recipient: backup.recipient(), s3, backup, held_id, unheld_id, snapshot_file };
+        for (dir, saved_copy) in fixture.saved_dirs() {
+            copy_tree(&dir, &saved_copy);
         }
-        bench
+        fixture
     }
 
-    /// What a command may change, and where a copy of it is.
-    fn kept(&self) -> [(PathBuf, PathBuf); 2] {
+    /// Returns each directory that a command may change, with the location of its saved copy.
+    fn saved_dirs(&self) -> [(PathBuf, PathBuf); 2] {
         let store = self.s3.bucket().parent().unwrap().to_owned();
-        let memory = PathBuf::from(self.place.path(".local"));
-        let kept = |name: &str| PathBuf::from(self.place.path(name));
-        [(store, kept("kept-store")), (memory, kept("kept-memory"))]
+        let local_state = PathBuf::from(self.backup.path(".local"));
+        let saved_copy = |name: &str| PathBuf::from(self.backup.path(name));
+        [(store, saved_copy("kept-store")), (local_state, saved_copy("kept-memory"))]
     }
 
-    fn put_back(&self) {
-        for (from, kept) in self.kept() {
-            for entry in from.read_dir().unwrap().flatten() {
+    /// Restores the bucket and the local state to their initial contents.
+    fn reset(&self) {
+        for (dir, saved_copy) in self.saved_dirs() {
+            for entry in dir.read_dir().unwrap().flatten() {
                 let path = entry.path();
                 if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
                     .unwrap();
             }
-            copy_tree(&kept, &from);
+            copy_tree(&saved_copy, &dir);
         }
     }
 
-    /// In a directory that is made anew.
-    fn new_path(&self) -> String {
-        let dir = self.place.path("new");
+    /// Returns a path in a newly emptied directory.
+    fn fresh_output_path(&self) -> String {
+        let dir = self.backup.path("new");
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir(&dir).unwrap();
         format!("{dir}/m")
     }
 
-    fn run(&self, verb: usize) -> Said {
-        let filled = |word: &&str| match *word {
+    fn run(&self, command_index: usize) -> Said {
+        let expand = |arg: &&str| match *arg {
             "{recipient}" => self.recipient.clone(),
-            "{held}" => self.held.clone(),
-            "{free}" => self.free.clone(),
-            "{file}" => self.file.clone(),
-            "{new}" => self.new_path(),
-            word => word.to_owned(),
+            "{held}" => self.held_id.clone(),
+            "{free}" => self.unheld_id.clone(),
+            "{file}" => self.snapshot_file.clone(),
+            "{new}" => self.fresh_output_path(),
+            arg => arg.to_owned(),
         };
-        let (name, words) = VERBS[verb];
+
+        let (name, args) = COMMANDS[command_index];
         if name == "init" {
             fs::remove_file(self.s3.bucket().join("etcd/etcdr.json")).unwrap();
         }
-        let words: Vec<_> = words.iter().map(filled).chain(["-o".into(), "json".into()]).collect();
-        self.place.run(&words.iter().map(String::as_str).collect::<Vec<_>>())
+        let args: Vec<_> = args.iter().map(expand).chain(["-o".into(), "json".into()]).collect();
+        self.backup.run(&args.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
-    /// Whether what the command has said is so, now that the store is honest.
-    fn is_true(&self, verb: usize, said: &Said) -> bool {
-        let list = self.place.run(&["snapshot", "list", "-o", "json"]);
+    /// Returns `true` if the repository and the output files match the success that the command
+    /// reported. No fault may be active.
+    fn is_report_accurate(&self, command_index: usize, output: &Said) -> bool {
+        let list = self.backup.run(&["snapshot", "list", "-o", "json"]);
         if !matches!(list.code, 0 | 3) {
             return false;
         }
         let list = list.json();
-        let rows = list["snapshots"].as_array().unwrap();
-        let row = |id: &str| rows.iter().find(|row| row["id"] == id);
-        let held = |id: &str| row(id).is_some_and(|row| row.get("held").is_some());
-        let whole = |id: &str| {
-            let verified = self.place.run(&["verify", id, "--level", "content"]);
+        let snapshots = list["snapshots"].as_array().unwrap();
+        let find = |id: &str| snapshots.iter().find(|snapshot| snapshot["id"] == id);
+        let is_held = |id: &str| find(id).is_some_and(|snapshot| snapshot.get("held").is_some());
+        let is_intact = |id: &str| {
+            let verified = self.backup.run(&["verify", id, "--level", "content"]);
             matches!(verified.code, 0 | 3)
         };
-        let reported = || said.json();
-        match VERBS[verb].0 {
+
+        let reported = || output.json();
+        match COMMANDS[command_index].0 {
             "save" | "import" => reported()["manifest"]["id"]
                 .as_str()
-                .is_some_and(|id| row(id).is_some() && whole(id)),
-            "hold" => held(&self.free),
-            "release" => !held(&self.held),
+                .is_some_and(|id| find(id).is_some() && is_intact(id)),
+            "hold" => is_held(&self.unheld_id),
+            "release" => !is_held(&self.held_id),
             "delete" | "prune" => {
                 let report = reported();
-                let mut rows = report["snapshots"].as_array().unwrap().iter();
-                held(&self.held)
-                    && rows.all(|was| {
-                        was["outcome"] != "deleted" || row(was["id"].as_str().unwrap()).is_none()
+                let mut entries = report["snapshots"].as_array().unwrap().iter();
+                is_held(&self.held_id)
+                    && entries.all(|entry| {
+                        entry["outcome"] != "deleted"
+                            || find(entry["id"].as_str().unwrap()).is_none()
                     })
             }
             "sign" => {
-                let shown = self.place.run(&["repository", "show", "-o", "json"]);
+                let shown = self.backup.run(&["repository", "show", "-o", "json"]);
                 shown.code == 0 && shown.json()["signature"] == "good"
             }
             "export" => {
-                let exported = self.place.path("new/m");
-                self.place.run(&["verify", "--file", &exported, "--level", "content"]).code == 0
+                let exported = self.backup.path("new/m");
+                self.backup.run(&["verify", "--file", &exported, "--level", "content"]).code == 0
             }
             "restore" => {
-                let restored = self.place.path("new/m");
-                self.place.run(&["inspect", &restored]).code == 0
+                let restored = self.backup.path("new/m");
+                self.backup.run(&["inspect", &restored]).code == 0
             }
+            // For the other commands, the only check is that the repository can be listed.
             _ => true,
         }
     }
 
-    /// Nothing that is listed is half there.
-    fn assert_whole(&self, context: &str) {
-        let list = self.place.run(&["snapshot", "list", "-o", "json"]);
+    /// Asserts that every listed snapshot passes verification.
+    fn assert_snapshots_intact(&self, context: &str) {
+        let list = self.backup.run(&["snapshot", "list", "-o", "json"]);
         let Ok(list) = serde_json::from_slice::<Value>(&list.stdout) else { return };
-        for row in list["snapshots"].as_array().into_iter().flatten() {
-            let id = row["id"].as_str().unwrap();
-            let verified = self.place.run(&["verify", id, "--level", "object"]);
+        for snapshot in list["snapshots"].as_array().into_iter().flatten() {
+            let id = snapshot["id"].as_str().unwrap();
+            let verified = self.backup.run(&["verify", id, "--level", "object"]);
             assert!(matches!(verified.code, 0 | 3), "{context}: {verified:?}");
         }
     }
 }
 
-type Row = (usize, Work, Kind);
+/// A row of the outcome table: an index into [`COMMANDS`], a request type and a kind of object.
+type FaultCase = (usize, Work, Kind);
 
-/// Every so many rows are tried where `ETCDR_TEST_ROUNDS` does not ask for all.
-const USUAL: usize = 7;
+/// By default, only one in this many cases runs. Set `ETCDR_TEST_ROUNDS` to run all of them.
+const DEFAULT_CASE_STRIDE: usize = 7;
 
 #[test]
 #[ignore = "extended: exhaustive loop"]
-fn whatever_a_store_lies_about_no_command_says_that_it_did_what_it_did_not() {
+fn silent_storage_faults_never_cause_false_success() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(versions::newest(), 1, dir.path());
     cluster.ctl(&["put", "/registry/pods/a", "1"]);
-    let benches: Vec<_> = std::thread::scope(|scope| {
-        let made: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(|| Bench::new(&cluster))).collect();
-        made.into_iter().map(|bench| bench.join().unwrap()).collect()
+    let fixtures: Vec<_> = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            (0..CONCURRENCY).map(|_| scope.spawn(|| StoreFixture::new(&cluster))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    let mut rows: Vec<Row> = Vec::new();
-    for verb in 0..VERBS.len() {
-        let bench = &benches[0];
-        bench.s3.quirks.lies.asked();
-        let said = bench.run(verb);
-        let asked = bench.s3.quirks.lies.asked();
-        assert!(matches!(said.code, 0 | 3) && bench.is_true(verb, &said), "{said:?}");
-        rows.extend(asked.into_iter().map(|(work, kind)| (verb, work, kind)));
-        bench.put_back();
+
+    // Run each command without faults to find the requests that it makes.
+    let mut cases: Vec<FaultCase> = Vec::new();
+    for command_index in 0..COMMANDS.len() {
+        let fixture = &fixtures[0];
+        fixture.s3.quirks.lies.asked();
+        let output = fixture.run(command_index);
+        let requests = fixture.s3.quirks.lies.asked();
+        assert!(
+            matches!(output.code, 0 | 3) && fixture.is_report_accurate(command_index, &output),
+            "{output:?}"
+        );
+        cases
+            .extend(requests.into_iter().map(|(operation, kind)| (command_index, operation, kind)));
+        fixture.reset();
     }
-    let only = std::env::var("ETCDR_TEST_ONLY").unwrap_or_default();
-    let every = if rounds(0) == 0 && only.is_empty() { USUAL } else { 1 };
-    let rows: Vec<_> = rows.iter().step_by(every).filter(|row| name(row).contains(&only)).collect();
-    let (next, told) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+
+    let filter = std::env::var("ETCDR_TEST_ONLY").unwrap_or_default();
+    let stride = if rounds(0) == 0 && filter.is_empty() { DEFAULT_CASE_STRIDE } else { 1 };
+    let cases: Vec<_> =
+        cases.iter().step_by(stride).filter(|case| case_label(case).contains(&filter)).collect();
+
+    let next_index = AtomicUsize::new(0);
+    let results = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
-        for bench in &benches {
+        for fixture in &fixtures {
             scope.spawn(|| {
-                while let Some(row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let outcomes = lie_about(bench, row);
-                    told.lock().unwrap().insert((*row).clone(), outcomes);
+                while let Some(case) = cases.get(next_index.fetch_add(1, Ordering::Relaxed)) {
+                    let outcomes = run_with_each_fault(fixture, case);
+                    results.lock().unwrap().insert((*case).clone(), outcomes);
                 }
             });
         }
     });
-    let table = table(&told.into_inner().unwrap());
+
+    let table = render_table(&results.into_inner().unwrap());
     assert!(!table.contains("FALSE"), "{table}");
     if rounds(0) > 0 {
-        return compare("lying-store", &table);
+        return assert_matches_table("lying-store", &table);
     }
+
     let expected = include_str!("lying-store.txt");
-    let other: Vec<_> =
-        table.lines().filter(|row| !expected.lines().any(|known| known == *row)).collect();
-    assert!(other.is_empty(), "other than in lying-store.txt:\n{}", other.join("\n"));
+    let mismatches: Vec<_> = table
+        .lines()
+        .filter(|row| !expected.lines().any(|expected_row| expected_row == *row))
+        .collect();
+    assert!(mismatches.is_empty(), "other than in lying-store.txt:\n{}", mismatches.join("\n"));
 }
 
-fn lie_about(bench: &Bench, (verb, work, kind): &Row) -> Vec<(Lie, &'static str)> {
-    let lies = Lie::ALL.into_iter().filter(|lie| lie.about() == *work);
-    let outcome = |lie| {
-        let context = format!("{}: {lie:?} {kind}", VERBS[*verb].0);
-        bench.s3.quirks.lies.tell(lie, kind);
-        let said = bench.run(*verb);
-        let told = bench.s3.quirks.lies.repent();
+/// Runs the command once with each fault that applies to the case, and returns the outcomes.
+fn run_with_each_fault(
+    fixture: &StoreFixture,
+    (command_index, operation, kind): &FaultCase,
+) -> Vec<(Lie, &'static str)> {
+    let faults = Lie::ALL.into_iter().filter(|fault| fault.about() == *operation);
+    let run_with_fault = |fault| {
+        let context = format!("{}: {fault:?} {kind}", COMMANDS[*command_index].0);
+        fixture.s3.quirks.lies.tell(fault, kind);
+        let output = fixture.run(*command_index);
+        let times_fired = fixture.s3.quirks.lies.repent();
         if std::env::var_os("ETCDR_TEST_SHOW").is_some() {
-            let list = bench.place.run(&["snapshot", "list"]);
-            eprintln!("{context}: {said:?}\nthen {list:?}");
+            let list = fixture.backup.run(&["snapshot", "list"]);
+            eprintln!("{context}: {output:?}\nthen {list:?}");
         }
-        let outcome = match said.code {
-            _ if told == 0 => "-",
-            0 | 3 if !bench.is_true(*verb, &said) => "FALSE",
+
+        let outcome = match output.code {
+            _ if times_fired == 0 => "-",
+            0 | 3 if !fixture.is_report_accurate(*command_index, &output) => "FALSE",
             0 => "true",
             3 => "warned",
             code => {
-                assert!(code > 0 && code != 101 && !said.stderr.is_empty(), "{context}: {said:?}");
+                assert!(
+                    code > 0 && code != 101 && !output.stderr.is_empty(),
+                    "{context}: {output:?}"
+                );
                 "failed"
             }
         };
-        bench.assert_whole(&context);
-        bench.put_back();
-        (lie, outcome)
+
+        fixture.assert_snapshots_intact(&context);
+        fixture.reset();
+        (fault, outcome)
     };
-    lies.map(outcome).collect()
+    faults.map(run_with_fault).collect()
 }
 
-/// How a row of the table begins.
-fn name((verb, work, kind): &Row) -> String {
-    let work = format!("{work:?}").to_lowercase();
-    format!("{:<9}{work:<8}{:<28}", VERBS[*verb].0, kind.to_string())
+/// Returns the leading columns of the table row for a case.
+fn case_label((command_index, operation, kind): &FaultCase) -> String {
+    let operation = format!("{operation:?}").to_lowercase();
+    format!("{:<9}{operation:<8}{:<28}", COMMANDS[*command_index].0, kind.to_string())
 }
 
-fn table(told: &BTreeMap<Row, Vec<(Lie, &'static str)>>) -> String {
+fn render_table(results: &BTreeMap<FaultCase, Vec<(Lie, &'static str)>>) -> String {
     let mut text = String::new();
-    for (row, outcomes) in told {
-        text.push_str(&name(row));
-        let all: Vec<_> = outcomes
+    for (case, outcomes) in results {
+        text.push_str(&case_label(case));
+        let cells: Vec<_> = outcomes
             .iter()
-            .map(|(lie, outcome)| format!("{}: {outcome}", format!("{lie:?}").to_lowercase()))
+            .map(|(fault, outcome)| format!("{}: {outcome}", format!("{fault:?}").to_lowercase()))
             .collect();
-        writeln!(text, "{}", all.join(", ")).unwrap();
+        writeln!(text, "{}", cells.join(", ")).unwrap();
     }
     text
 }

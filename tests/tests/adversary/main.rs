@@ -1,6 +1,8 @@
-//! Somebody can write anything into the bucket, and has none of our keys. Here he does it: to every
-//! kind of object, everything that can be done to one. What comes of each command afterwards is a
-//! table ([`TABLES`]): refused, noticed, or harmless. `ETCDR_BLESS=1` writes the tables anew.
+//! Tests how etcdr responds to an attacker who can write to the bucket but has none of the keys.
+//!
+//! Every kind of attack is applied to every kind of object. Each command then runs, and its outcome
+//! (refused, noticed or harmless) is compared with a committed table ([`TABLES`]). Run with
+//! `ETCDR_BLESS=1` to regenerate the tables.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::print_stderr, reason = "a test, helpers too")]
 
@@ -17,125 +19,161 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use attack::{Act, Target, carry_out};
-use verbs::{Outcome, Usual, Verb};
-use world::{Who, World};
+use attack::{Action, Target, apply_attack};
+use verbs::{Baseline, Outcome, TestedCommand};
+use world::{HostProfile, Scenario};
 
-/// Whose machine, and the table of what it notices.
-const TABLES: [(&str, Who); 3] = [
-    ("known-with-key", Who { knows: true, key: true }),
-    ("new-with-key", Who { knows: false, key: true }),
-    ("known-without-key", Who { knows: true, key: false }),
+/// The name of each outcome table, and the kind of host that it describes.
+const TABLES: [(&str, HostProfile); 3] = [
+    ("known-with-key", HostProfile { has_local_state: true, has_keys: true }),
+    ("new-with-key", HostProfile { has_local_state: false, has_keys: true }),
+    ("known-without-key", HostProfile { has_local_state: true, has_keys: false }),
 ];
 
-/// Attacks that are under way at once.
-const AT_ONCE: usize = 4;
+/// The number of attacks that run concurrently.
+const CONCURRENCY: usize = 4;
 
-struct Row {
+/// One row of an outcome table: an attack and the outcome of each command after it.
+struct AttackResult {
     target: Target,
-    act: Act,
+    action: Action,
     outcomes: Vec<Outcome>,
 }
 
 #[test]
 #[ignore = "extended: exhaustive loop"]
-fn whatever_a_bucket_writer_does_is_refused_noticed_or_harmless() {
-    let world = World::new();
-    for (name, who) in TABLES {
-        let began = std::time::Instant::now();
-        let usual: Vec<Usual> = {
-            let machine = world.machine(who);
-            Verb::ALL.iter().map(|verb| verb.usual(&machine)).collect()
+fn bucket_tampering_is_refused_noticed_or_harmless() {
+    let scenario = Scenario::new();
+    for (name, profile) in TABLES {
+        let start = std::time::Instant::now();
+        let baselines: Vec<Baseline> = {
+            let host = scenario.create_host(profile);
+            TestedCommand::ALL.iter().map(|command| command.record_baseline(&host)).collect()
         };
-        let rows = attack_all(&world, who, &usual);
-        eprintln!("{name}: {} attacks, {:?}", rows.len(), began.elapsed());
-        compare(name, &table(&rows));
-        if who.key {
-            rows.iter().for_each(|row| assert_not_fooled(who, row));
+        let results = run_all_attacks(&scenario, profile, &baselines);
+        eprintln!("{name}: {} attacks, {:?}", results.len(), start.elapsed());
+
+        assert_matches_table(name, &render_table(&results));
+        if profile.has_keys {
+            results.iter().for_each(|result| assert_not_fooled(profile, result));
         }
     }
 }
 
-fn attack_all(world: &World, who: Who, usual: &[Usual]) -> Vec<Row> {
-    let all: Vec<_> =
-        Target::ALL.into_iter().flat_map(|target| Act::ALL.map(|act| (target, act))).collect();
-    let (next, rows) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+fn run_all_attacks(
+    scenario: &Scenario,
+    profile: HostProfile,
+    baselines: &[Baseline],
+) -> Vec<AttackResult> {
+    let attacks: Vec<_> = Target::ALL
+        .into_iter()
+        .flat_map(|target| Action::ALL.map(|action| (target, action)))
+        .collect();
+    let next_index = AtomicUsize::new(0);
+    let results = Mutex::new(Vec::new());
+
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| {
-                while let Some((target, act)) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Some(row) = attack(world, who, usual, *target, *act) {
-                        rows.lock().unwrap().push(row);
+                while let Some((target, action)) =
+                    attacks.get(next_index.fetch_add(1, Ordering::Relaxed))
+                {
+                    if let Some(result) = run_attack(scenario, profile, baselines, *target, *action)
+                    {
+                        results.lock().unwrap().push(result);
                     }
                 }
             });
         }
     });
-    let mut rows = rows.into_inner().unwrap();
-    rows.sort_by_key(|row| all.iter().position(|one| *one == (row.target, row.act)));
-    rows
+
+    let mut results = results.into_inner().unwrap();
+    results.sort_by_key(|result| {
+        attacks.iter().position(|attack| *attack == (result.target, result.action))
+    });
+    results
 }
 
-/// `None` where there is nothing to do it with.
-fn attack(world: &World, who: Who, usual: &[Usual], target: Target, act: Act) -> Option<Row> {
-    let machine = world.machine(who);
-    if !carry_out(&machine, target, act) {
+/// Applies one attack to a fresh host and runs every command. Returns `None` if the attack does not
+/// apply to the target.
+fn run_attack(
+    scenario: &Scenario,
+    profile: HostProfile,
+    baselines: &[Baseline],
+    target: Target,
+    action: Action,
+) -> Option<AttackResult> {
+    let host = scenario.create_host(profile);
+    if !apply_attack(&host, target, action) {
         return None;
     }
-    let judged = Verb::ALL.iter().zip(usual).map(|(verb, usual)| {
-        let (outcome, said) = verb.judge(&machine, usual);
+
+    let mut outcomes = Vec::new();
+    for (command, baseline) in TestedCommand::ALL.iter().zip(baselines) {
+        let (outcome, output) = command.run_and_classify(&host, baseline);
         if std::env::var_os("ETCDR_TEST_SHOW").is_some() {
-            let (target, act) = (target.name(), act.name());
-            eprintln!("{target}, {act}, {}: {outcome:?}\n{}", verb.name(), said.stderr);
+            let target = target.name();
+            let action = action.name();
+            eprintln!("{target}, {action}, {}: {outcome:?}\n{}", command.name(), output.stderr);
         }
-        outcome
-    });
-    Some(Row { target, act, outcomes: judged.collect() })
+        outcomes.push(outcome);
+    }
+    Some(AttackResult { target, action, outcomes })
 }
 
-/// With a key, nothing of a stranger's counts, and nothing good is lost without a word.
-fn assert_not_fooled(who: Who, row: &Row) {
-    let Row { target, act, outcomes } = row;
-    let attack = format!("{}: {}: {outcomes:?}", target.name(), act.name());
-    // What was held, only a machine can know that has seen it.
-    let unknowable = !who.knows && (*target, *act) == (Target::Hold, Act::Delete);
-    assert!(unknowable || !outcomes.contains(&Outcome::Fooled), "{attack}");
+/// Asserts that no command silently accepted forged data or lost genuine data. This must be true on
+/// every host that has the keys.
+fn assert_not_fooled(profile: HostProfile, result: &AttackResult) {
+    let AttackResult { target, action, outcomes } = result;
+    let attack = format!("{}: {}: {outcomes:?}", target.name(), action.name());
+    // Only a host that has seen a hold can detect its deletion.
+    let is_undetectable =
+        !profile.has_local_state && (*target, *action) == (Target::Hold, Action::Delete);
+    assert!(is_undetectable || !outcomes.contains(&Outcome::Fooled), "{attack}");
 }
 
-fn table(rows: &[Row]) -> String {
+fn render_table(results: &[AttackResult]) -> String {
     let mut text = format!("{:<38}", "attack");
-    let line = |text: &mut String, words: &mut dyn Iterator<Item = &str>| {
-        words.for_each(|word| write!(text, "{word:<9}").unwrap());
+    let append_cells = |text: &mut String, cells: &mut dyn Iterator<Item = &str>| {
+        cells.for_each(|cell| write!(text, "{cell:<9}").unwrap());
         text.truncate(text.trim_end().len());
         text.push('\n');
     };
-    line(&mut text, &mut Verb::ALL.iter().map(|verb| verb.name()));
-    for row in rows {
-        let attack = format!("{}: {}", row.target.name(), row.act.name());
+
+    append_cells(&mut text, &mut TestedCommand::ALL.iter().map(|command| command.name()));
+    for result in results {
+        let attack = format!("{}: {}", result.target.name(), result.action.name());
         write!(text, "{attack:<38}").unwrap();
-        line(&mut text, &mut row.outcomes.iter().map(|outcome| outcome.word()));
+        append_cells(&mut text, &mut result.outcomes.iter().map(|outcome| outcome.label()));
     }
     text
 }
 
-fn compare(name: &str, found: &str) {
+/// Compares `actual` with the committed table `name`, or overwrites the table if `ETCDR_BLESS` is
+/// set.
+fn assert_matches_table(name: &str, actual: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/adversary/{name}.txt"));
     if std::env::var_os("ETCDR_BLESS").is_some() {
-        return std::fs::write(file, found).unwrap();
+        return std::fs::write(file, actual).unwrap();
     }
+
     let expected = std::fs::read_to_string(&file).unwrap_or_default();
-    let (found, expected): (Vec<_>, Vec<_>) = (found.lines().collect(), expected.lines().collect());
-    if found.len() != expected.len() {
-        let only = |some: &[&str], others: &[&str]| {
-            let known: BTreeSet<_> = others.iter().map(|row| row.get(..40)).collect();
-            let new = some.iter().filter(|row| !known.contains(&row.get(..40)));
-            new.map(|row| format!("  {row}\n")).collect::<String>()
+    let actual: Vec<_> = actual.lines().collect();
+    let expected: Vec<_> = expected.lines().collect();
+    if actual.len() != expected.len() {
+        let rows_only_in = |rows: &[&str], other_rows: &[&str]| {
+            let other_labels: BTreeSet<_> = other_rows.iter().map(|row| row.get(..40)).collect();
+            let unmatched = rows.iter().filter(|row| !other_labels.contains(&row.get(..40)));
+            unmatched.map(|row| format!("  {row}\n")).collect::<String>()
         };
-        let (new, gone) = (only(&found, &expected), only(&expected, &found));
-        panic!("{name}: new rows\n{new}rows that are gone\n{gone}");
+        let added = rows_only_in(&actual, &expected);
+        let removed = rows_only_in(&expected, &actual);
+        panic!("{name}: new rows\n{added}rows that are gone\n{removed}");
     }
-    let other = found.iter().zip(expected).filter(|(found, expected)| *found != expected);
-    let other: Vec<_> =
-        other.map(|(found, expected)| format!("found    {found}\nexpected {expected}\n")).collect();
-    assert!(other.is_empty(), "{name}\n{:9}{}\n{}", "", found[0], other.concat());
+
+    let mismatches = actual.iter().zip(expected).filter(|(actual, expected)| *actual != expected);
+    let mismatches: Vec<_> = mismatches
+        .map(|(actual, expected)| format!("found    {actual}\nexpected {expected}\n"))
+        .collect();
+    assert!(mismatches.is_empty(), "{name}\n{:9}{}\n{}", "", actual[0], mismatches.concat());
 }

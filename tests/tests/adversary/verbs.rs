@@ -1,15 +1,15 @@
-//! What people do with the repository afterwards, and what comes of it.
+//! The commands that run after an attack, and the classification of their outcomes.
 
 use std::collections::BTreeSet;
 
 use etcdr_tests::process::Said;
 use serde_json::{Value, json};
 
-use crate::world::Machine;
+use crate::world::Host;
 
-/// A command, and what of its result must be true.
+/// A command that runs against the attacked repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum TestedCommand {
     List,
     Show,
     Verify,
@@ -20,41 +20,41 @@ pub(crate) enum Verb {
     Prune,
 }
 
-/// What came of a command after an attack.
+/// The outcome of a command after an attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// The same as without it.
+    /// The result is the same as without the attack.
     Harmless,
-    /// It did its work, and said that something is wrong.
+    /// The command succeeded but reported a problem.
     Noticed,
-    /// It did not do it.
+    /// The command failed.
     Refused,
-    /// Nothing false, but less than without the attack, and not a word of it.
-    Less,
-    /// Something of the attacker's was taken for good, or something good was lost, without a word.
+    /// The result contains only genuine data, but silently omits some of it.
+    Incomplete,
+    /// The command silently accepted the attacker's data or lost genuine data.
     Fooled,
 }
 
 impl Outcome {
-    pub(crate) const fn word(self) -> &'static str {
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Harmless => "-",
             Self::Noticed => "noticed",
             Self::Refused => "refused",
-            Self::Less => "less",
+            Self::Incomplete => "less",
             Self::Fooled => "FOOLED",
         }
     }
 }
 
-/// What a command said when nobody had attacked anything.
-pub(crate) struct Usual {
+/// The exit code, stderr and relevant results of a command on an untampered repository.
+pub(crate) struct Baseline {
     code: i32,
-    lines: BTreeSet<String>,
+    stderr_lines: BTreeSet<String>,
     facts: Value,
 }
 
-impl Verb {
+impl TestedCommand {
     pub(crate) const ALL: [Self; 8] = [
         Self::List,
         Self::Show,
@@ -62,7 +62,7 @@ impl Verb {
         Self::Export,
         Self::Restore,
         Self::Audit,
-        // These two last, in this order: what is saved would stay.
+        // These two modify the repository, so they run last. Prune must not see the new snapshot.
         Self::Prune,
         Self::Save,
     ];
@@ -80,8 +80,8 @@ impl Verb {
         }
     }
 
-    fn run(self, machine: &Machine<'_>) -> Said {
-        let target = machine.home.join("m0").display().to_string();
+    fn run(self, host: &Host<'_>) -> Said {
+        let target = host.home.join("m0").display().to_string();
         let args: &[&str] = match self {
             Self::List => &["snapshot", "list"],
             Self::Show => &["snapshot", "show", "latest"],
@@ -92,18 +92,19 @@ impl Verb {
             Self::Save => &["snapshot", "save"],
             Self::Prune => &["prune", "--keep-last", "1"],
         };
-        machine.run(&[args, &["--output", "json"]].concat())
+        host.run(&[args, &["--output", "json"]].concat())
     }
 
-    /// What of the result matters: ids of snapshots, and what is in them.
+    /// Extracts the parts of a report that are compared with the baseline, such as snapshot IDs and
+    /// checksums.
     fn facts(self, report: &Value) -> Value {
         let manifest = &report["manifest"];
         match self {
-            Self::List => list_of(&report["snapshots"], |row| {
-                let marks = ["damaged", "dated_ahead", "suspect", "went_back_from"];
-                let marked =
-                    marks.iter().any(|mark| !matches!(&row[mark], Value::Null | json!(false)));
-                json!([row["id"], marked])
+            Self::List => map_array(&report["snapshots"], |snapshot| {
+                let flags = ["damaged", "dated_ahead", "suspect", "went_back_from"];
+                let is_flagged =
+                    flags.iter().any(|flag| !matches!(&snapshot[flag], Value::Null | json!(false)));
+                json!([snapshot["id"], is_flagged])
             }),
             Self::Show => json!([manifest["id"], manifest["image"]["plain_sha256"]]),
             Self::Verify => report["subject"].clone(),
@@ -114,93 +115,109 @@ impl Verb {
                 let encryption = &manifest["image"]["codec"]["encryption"];
                 json!([manifest["repository_id"], encryption])
             }
-            Self::Prune => list_of(&report["snapshots"], |row| match row["action"].as_str() {
-                Some("keep") => row["id"].clone(),
-                _ => Value::Null,
-            }),
+            Self::Prune => {
+                map_array(&report["snapshots"], |snapshot| match snapshot["action"].as_str() {
+                    Some("keep") => snapshot["id"].clone(),
+                    _ => Value::Null,
+                })
+            }
         }
     }
 
-    /// What it says when nothing is wrong.
-    pub(crate) fn usual(self, machine: &Machine<'_>) -> Usual {
-        let said = self.run(machine);
-        assert!(matches!(said.code, 0 | 3), "{said:?}");
-        Usual { code: said.code, lines: remarks(&said), facts: self.facts(&said.json()) }
+    /// Runs the command on an untampered repository and records the result.
+    pub(crate) fn record_baseline(self, host: &Host<'_>) -> Baseline {
+        let output = self.run(host);
+        assert!(matches!(output.code, 0 | 3), "{output:?}");
+        Baseline {
+            code: output.code,
+            stderr_lines: normalized_stderr_lines(&output),
+            facts: self.facts(&output.json()),
+        }
     }
 
-    /// Does it, and judges.
-    pub(crate) fn judge(self, machine: &Machine<'_>, usual: &Usual) -> (Outcome, Said) {
-        let before = manifests(machine);
-        let said = self.run(machine);
-        let outcome = match said.code {
-            0 | 3 if self == Self::Prune && loses(usual, &before, &manifests(machine)) => {
+    /// Runs the command and classifies its outcome by comparing it with `baseline`.
+    pub(crate) fn run_and_classify(self, host: &Host<'_>, baseline: &Baseline) -> (Outcome, Said) {
+        let before = manifest_keys(host);
+        let output = self.run(host);
+
+        let outcome = match output.code {
+            0 | 3
+                if self == Self::Prune
+                    && has_lost_snapshot(baseline, &before, &manifest_keys(host)) =>
+            {
                 Outcome::Fooled
             }
-            0 | 3 => self.weigh(machine, usual, &said),
+            0 | 3 => self.classify_success(host, baseline, &output),
             _ => {
-                assert!(said.code > 0 && said.code != 2 && said.code != 101, "{said:?}");
-                assert!(!said.stderr.trim().is_empty(), "not a word: {said:?}");
+                assert!(output.code > 0 && output.code != 2 && output.code != 101, "{output:?}");
+                assert!(!output.stderr.trim().is_empty(), "not a word: {output:?}");
                 Outcome::Refused
             }
         };
-        (outcome, said)
+        (outcome, output)
     }
 
-    fn weigh(self, machine: &Machine<'_>, usual: &Usual, said: &Said) -> Outcome {
-        let facts = self.facts(&said.json());
-        let news = said.code != usual.code || !remarks(said).is_subset(&usual.lines);
-        match (news, facts == usual.facts) {
+    /// Classifies the outcome of a command that succeeded.
+    fn classify_success(self, host: &Host<'_>, baseline: &Baseline, output: &Said) -> Outcome {
+        let facts = self.facts(&output.json());
+        let has_new_warning = output.code != baseline.code
+            || !normalized_stderr_lines(output).is_subset(&baseline.stderr_lines);
+        match (has_new_warning, facts == baseline.facts) {
             (true, _) => Outcome::Noticed,
             (false, true) => Outcome::Harmless,
-            (false, false) => self.compare(machine, &facts),
+            (false, false) => self.classify_changed_facts(host, &facts),
         }
     }
 
-    /// Whether all that it used or showed was saved here on purpose.
-    fn compare(self, machine: &Machine<'_>, facts: &Value) -> Outcome {
-        let genuine = machine.world.genuine();
-        let is = |id: &Value| id.as_str().is_some_and(|id| genuine.contains_key(id));
+    /// Classifies a result that silently differs from the baseline, by checking whether it contains
+    /// only genuine snapshots.
+    fn classify_changed_facts(self, host: &Host<'_>, facts: &Value) -> Outcome {
+        let genuine = host.scenario.genuine_checksums();
+        let is_genuine = |id: &Value| id.as_str().is_some_and(|id| genuine.contains_key(id));
         let rows = facts.as_array().map_or(&[][..], Vec::as_slice);
-        let all = match self {
-            // What is marked is no more than shown.
-            Self::List if rows.iter().any(|row| !is(&row[0]) && row[1] == true) => {
+
+        let is_all_genuine = match self {
+            // A forged snapshot that is flagged in the listing has been noticed.
+            Self::List if rows.iter().any(|row| !is_genuine(&row[0]) && row[1] == true) => {
                 return Outcome::Noticed;
             }
-            Self::List => rows.iter().all(|row| is(&row[0])),
+            Self::List => rows.iter().all(|row| is_genuine(&row[0])),
             Self::Show | Self::Export => {
                 facts[0].as_str().and_then(|id| genuine.get(id)) == Some(&facts[1])
             }
-            Self::Verify => is(facts),
-            Self::Restore => is(&facts[0]),
-            Self::Prune => rows.iter().all(is),
+            Self::Verify => is_genuine(facts),
+            Self::Restore => is_genuine(&facts[0]),
+            Self::Prune => rows.iter().all(is_genuine),
             Self::Audit | Self::Save => false,
         };
-        if all { Outcome::Less } else { Outcome::Fooled }
+        if is_all_genuine { Outcome::Incomplete } else { Outcome::Fooled }
     }
 }
 
-fn manifests(machine: &Machine<'_>) -> String {
-    let keys = machine.keys().into_iter().filter(|key| key.contains("/manifests/"));
-    keys.collect::<Vec<_>>().join(" ")
+fn manifest_keys(host: &Host<'_>) -> String {
+    let object_keys = host.object_keys().into_iter().filter(|key| key.contains("/manifests/"));
+    object_keys.collect::<Vec<_>>().join(" ")
 }
 
-/// Whether a prune took something away that it should have kept.
-fn loses(usual: &Usual, before: &str, after: &str) -> bool {
-    let kept = usual.facts.as_array().into_iter().flatten().filter_map(Value::as_str);
+/// Returns `true` if a prune deleted a snapshot that the baseline prune kept.
+fn has_lost_snapshot(baseline: &Baseline, before: &str, after: &str) -> bool {
+    let kept = baseline.facts.as_array().into_iter().flatten().filter_map(Value::as_str);
     kept.into_iter().any(|id| before.contains(id) && !after.contains(id))
 }
 
-fn list_of(rows: &Value, what: impl Fn(&Value) -> Value) -> Value {
-    let rows = rows.as_array().into_iter().flatten().map(what);
-    Value::Array(rows.filter(|row| !row.is_null()).collect())
+fn map_array(items: &Value, extract: impl Fn(&Value) -> Value) -> Value {
+    let items = items.as_array().into_iter().flatten().map(extract);
+    Value::Array(items.filter(|item| !item.is_null()).collect())
 }
 
-/// Lines that say that something is wrong, without what differs between two runs.
-fn remarks(said: &Said) -> BTreeSet<String> {
-    let plain = |line: &str| {
-        let line: String =
-            line.chars().filter(|one| !one.is_ascii_digit() && *one != '.').collect();
+/// Returns the lines of stderr without the numbers and units that vary between runs.
+fn normalized_stderr_lines(output: &Said) -> BTreeSet<String> {
+    let normalize = |line: &str| {
+        let line: String = line
+            .chars()
+            .filter(|character| !character.is_ascii_digit() && *character != '.')
+            .collect();
         line.replace("KiB", "B")
     };
-    said.stderr.lines().map(plain).filter(|line| !line.trim().is_empty()).collect()
+    output.stderr.lines().map(normalize).filter(|line| !line.trim().is_empty()).collect()
 }

@@ -1,6 +1,9 @@
-//! What there is before an attack: a live etcd, its repository with an object of each kind, and a
-//! machine that knows it. Beside them lies what an attacker has: old copies, other repositories,
-//! and one of his own. Every attack gets a copy of its own.
+//! The scenario that every attack starts from.
+//!
+//! The scenario has a running etcd, a repository with an object of each kind, and a host with local
+//! state for that repository. It also has the attacker's material: an old copy of the repository,
+//! another repository with the same keys, and the attacker's own repository. Each attack runs on a
+//! separate copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,260 +21,288 @@ use etcdr_tests::versions;
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
 
-/// Where a machine remembers, below its home.
-const STATE: &str = ".local/state/etcdr";
+/// The local state directory, relative to a host's home directory.
+const LOCAL_STATE_DIR: &str = ".local/state/etcdr";
 
-/// All of it, made once for a test.
-pub(crate) struct World {
-    place: Backup,
+/// The etcd cluster and the repositories that all attacks in a test share.
+pub(crate) struct Scenario {
+    backup: Backup,
     pub(crate) cluster: Cluster,
-    /// Snapshots of the repository, the oldest first; the second one was deleted.
-    pub(crate) ids: Vec<SnapshotId>,
-    cases: AtomicUsize,
+    /// The IDs of all saved snapshots, oldest first. The second snapshot has been deleted.
+    pub(crate) snapshot_ids: Vec<SnapshotId>,
+    next_host_id: AtomicUsize,
 }
 
-/// What somebody keeps a copy of.
+/// One of the repositories in the scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Copy {
-    /// The repository itself.
-    Now,
-    /// The repository before its second snapshot was deleted.
+pub(crate) enum RepositoryVariant {
+    /// The genuine repository in its current state.
+    Current,
+    /// A copy of the genuine repository from before its second snapshot was deleted.
     Earlier,
     /// Another repository with the same keys.
-    Elsewhere,
-    /// The attacker's own: it has the id and the recipients of the real one, and his signatures.
-    Attackers,
+    SameKeys,
+    /// The attacker's repository, which has the genuine ID and recipients but the attacker's
+    /// signatures.
+    Attacker,
 }
 
-impl Copy {
+impl RepositoryVariant {
     const fn name(self) -> &'static str {
         match self {
-            Self::Now => "repository",
+            Self::Current => "repository",
             Self::Earlier => "earlier",
-            Self::Elsewhere => "elsewhere",
-            Self::Attackers => "attackers",
+            Self::SameKeys => "elsewhere",
+            Self::Attacker => "attackers",
         }
     }
 }
 
-impl World {
+impl Scenario {
     pub(crate) fn new() -> Self {
-        let mut place = Backup::without_repository();
-        let cluster = Cluster::new(versions::newest(), 1, &place.dir().join("live"));
-        place.watch(&cluster);
-        let mut world = Self { place, cluster, ids: Vec::new(), cases: AtomicUsize::new(0) };
-        world.sign_with("keys");
-        let (own, former) = (world.place.recipient(), world.stranger());
-        world.place.run(&["init", "--recipient", &own, "--recipient", &former]).ok();
-        world.begin();
-        copy_tree(&world.root(Copy::Now), &world.root(Copy::Earlier));
-        world.take_out_the_former_recipient(&own);
-        world.go_on();
-        world.make_others();
-        world
+        let mut backup = Backup::without_repository();
+        let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
+        backup.watch(&cluster);
+
+        let mut scenario =
+            Self { backup, cluster, snapshot_ids: Vec::new(), next_host_id: AtomicUsize::new(0) };
+        scenario.use_signing_keys("keys");
+        let own_recipient = scenario.backup.recipient();
+        let attacker_recipient = scenario.generate_attacker_keys();
+        scenario
+            .backup
+            .run(&["init", "--recipient", &own_recipient, "--recipient", &attacker_recipient])
+            .ok();
+
+        scenario.add_early_snapshots();
+        copy_tree(
+            &scenario.root(RepositoryVariant::Current),
+            &scenario.root(RepositoryVariant::Earlier),
+        );
+        scenario.remove_attacker_recipient(&own_recipient);
+        scenario.add_later_snapshots();
+
+        scenario.create_other_repositories();
+        scenario
     }
 
-    fn begin(&mut self) {
+    fn add_early_snapshots(&mut self) {
         self.save();
         self.save();
-        let first = self.ids[0].to_string();
-        self.place.run(&["snapshot", "hold", &first, "--reason", "for a while"]).ok();
-        self.place.run(&["audit", "--level", "manifest"]).ok();
+        let first = self.snapshot_ids[0].to_string();
+        self.backup.run(&["snapshot", "hold", &first, "--reason", "for a while"]).ok();
+        self.backup.run(&["audit", "--level", "manifest"]).ok();
     }
 
-    /// The list before has a good signature, too.
-    fn take_out_the_former_recipient(&self, own: &str) {
-        edit(&self.root(Copy::Now).join("etcdr.json"), |info| info["recipients"] = json!([own]));
+    /// Removes the attacker from the recipients. The earlier list, which includes the attacker,
+    /// keeps its valid signature and can be replayed.
+    fn remove_attacker_recipient(&self, own_recipient: &str) {
+        edit_json(&self.root(RepositoryVariant::Current).join("etcdr.json"), |info| {
+            info["recipients"] = json!([own_recipient]);
+        });
         next_second();
-        self.place.run(&["repository", "accept", "--recipient", own]).ends_with(3);
-        self.place.run(&["repository", "sign"]).ok();
+        self.backup.run(&["repository", "accept", "--recipient", own_recipient]).ends_with(3);
+        self.backup.run(&["repository", "sign"]).ok();
     }
 
-    /// What people and audits leave beside snapshots.
-    fn go_on(&mut self) {
-        let (first, second) = (self.ids[0].to_string(), self.ids[1].to_string());
-        self.place.run(&["snapshot", "hold", &first, "--release"]).ok();
+    /// Adds more snapshots, a deletion, a hold and an audit report, and fills a second cluster.
+    fn add_later_snapshots(&mut self) {
+        let first = self.snapshot_ids[0].to_string();
+        let second = self.snapshot_ids[1].to_string();
+        self.backup.run(&["snapshot", "hold", &first, "--release"]).ok();
         (0..3).for_each(|_| self.save());
-        self.place.run(&["snapshot", "delete", &second, "--yes"]).ok();
-        let held = self.ids[2].to_string();
-        self.place.run(&["snapshot", "hold", &held, "--reason", "before the upgrade"]).ok();
-        self.place.run(&["prune", "--keep-last", "10"]).ok();
-        self.place.run(&["audit", "--level", "object"]).ok();
-        leave_traces("other", &|args| self.place.run(args));
+        self.backup.run(&["snapshot", "delete", &second, "--yes"]).ok();
+        let held = self.snapshot_ids[2].to_string();
+        self.backup.run(&["snapshot", "hold", &held, "--reason", "before the upgrade"]).ok();
+        self.backup.run(&["prune", "--keep-last", "10"]).ok();
+        self.backup.run(&["audit", "--level", "object"]).ok();
+        create_object_of_each_kind("other", &|args| self.backup.run(args));
     }
 
     fn save(&mut self) {
-        let count = self.ids.len().to_string();
-        // Images of all snapshots differ in size.
-        let value = Rng(7).bytes(400 * (1 + self.ids.len()));
+        let count = self.snapshot_ids.len().to_string();
+        // Give each snapshot a different size.
+        let value = Rng(7).bytes(400 * (1 + self.snapshot_ids.len()));
         self.cluster.ctl_with(&["put", &format!("/registry/pods/{count}")], &value);
         next_second();
-        self.ids.push(self.place.save().parse().unwrap());
+        self.snapshot_ids.push(self.backup.save().parse().unwrap());
     }
 
-    /// The other repositories. Whoever makes them is on another machine.
-    fn make_others(&mut self) {
-        let recipient = self.place.recipient();
-        for copy in [Copy::Elsewhere, Copy::Attackers] {
-            let (root, home) = (self.root(copy), self.place.path(&format!("home-{}", copy.name())));
+    /// Creates the repository with the same keys and the attacker's repository. Each uses its own
+    /// home directory, as if on another host.
+    fn create_other_repositories(&mut self) {
+        let recipient = self.backup.recipient();
+        for variant in [RepositoryVariant::SameKeys, RepositoryVariant::Attacker] {
+            let root = self.root(variant);
+            let home = self.backup.path(&format!("home-{}", variant.name()));
+
             let run = |args: &[&str]| {
-                let mut command = self.place.command(args);
-                command.env("ETCDR_REPOSITORY", url(&root)).env("HOME", &home);
-                if copy == Copy::Attackers {
-                    command.env("ETCDR_SIGNING_KEY", self.place.path("stranger/signing.key"));
-                    command.env("ETCDR_PUBLIC_KEY", self.place.path("stranger/signing.pub"));
+                let mut command = self.backup.command(args);
+                command.env("ETCDR_REPOSITORY", file_url(&root)).env("HOME", &home);
+                if variant == RepositoryVariant::Attacker {
+                    command.env("ETCDR_SIGNING_KEY", self.backup.path("stranger/signing.key"));
+                    command.env("ETCDR_PUBLIC_KEY", self.backup.path("stranger/signing.pub"));
                 }
                 finish(&mut command, &[]).ok()
             };
+
             run(&["init", "--recipient", &recipient]);
-            if copy == Copy::Attackers {
-                let own = read_json(&self.root(Copy::Now).join("etcdr.json"));
-                edit(&root.join("etcdr.json"), |info| {
-                    info["repository_id"] = own["repository_id"].clone();
+            if variant == RepositoryVariant::Attacker {
+                let genuine_info =
+                    read_json(&self.root(RepositoryVariant::Current).join("etcdr.json"));
+                edit_json(&root.join("etcdr.json"), |info| {
+                    info["repository_id"] = genuine_info["repository_id"].clone();
                 });
                 fs::remove_file(root.join("etcdr.json.minisig")).unwrap();
                 fs::remove_dir_all(&home).unwrap();
             }
-            let value = Rng(8).bytes(9_000 * copy.name().len());
+
+            let value = Rng(8).bytes(9_000 * variant.name().len());
             self.cluster.ctl_with(&["put", "/registry/secrets/evil"], &value);
-            leave_traces("default", &run);
+            create_object_of_each_kind("default", &run);
         }
         self.cluster.ctl(&["del", "/registry/secrets/evil"]);
     }
 
-    fn sign_with(&mut self, keys: &str) {
-        let (secret, public) =
-            (self.place.path(&format!("{keys}/signing.key")), self.place.path("keys/signing.pub"));
-        self.place.set("ETCDR_SIGNING_KEY", &secret);
-        self.place.set("ETCDR_PUBLIC_KEY", &public);
+    fn use_signing_keys(&mut self, keys_dir: &str) {
+        let signing_key = self.backup.path(&format!("{keys_dir}/signing.key"));
+        let public_key = self.backup.path("keys/signing.pub");
+        self.backup.set("ETCDR_SIGNING_KEY", &signing_key);
+        self.backup.set("ETCDR_PUBLIC_KEY", &public_key);
     }
 
-    /// The attacker's keys; his recipient.
-    fn stranger(&self) -> String {
-        let dir = self.place.path("stranger");
-        self.place.run(&["keygen", "--dir", &dir]).ok();
+    /// Generates the attacker's keys and returns the attacker's recipient.
+    fn generate_attacker_keys(&self) -> String {
+        let dir = self.backup.path("stranger");
+        self.backup.run(&["keygen", "--dir", &dir]).ok();
         let text = fs::read_to_string(format!("{dir}/recipient.txt")).unwrap();
         text.lines().find(|line| line.starts_with("age1")).unwrap().trim().to_owned()
     }
 
-    /// The newest snapshot.
-    pub(crate) fn newest(&self) -> SnapshotId {
-        self.ids[self.ids.len() - 1]
+    /// Returns the ID of the newest snapshot.
+    pub(crate) fn newest_snapshot(&self) -> SnapshotId {
+        self.snapshot_ids[self.snapshot_ids.len() - 1]
     }
 
-    /// One between others.
-    pub(crate) fn middle(&self) -> SnapshotId {
-        self.ids[self.ids.len() - 2]
+    /// Returns the ID of the second newest snapshot, which is in the middle of the chain.
+    pub(crate) fn middle_snapshot(&self) -> SnapshotId {
+        self.snapshot_ids[self.snapshot_ids.len() - 2]
     }
 
-    pub(crate) fn root(&self, copy: Copy) -> PathBuf {
-        PathBuf::from(self.place.path(copy.name()))
+    pub(crate) fn root(&self, variant: RepositoryVariant) -> PathBuf {
+        PathBuf::from(self.backup.path(variant.name()))
     }
 
-    /// What was ever saved here on purpose: the digest of each snapshot's plain bytes.
-    pub(crate) fn genuine(&self) -> BTreeMap<String, Value> {
-        let mut all = BTreeMap::new();
-        for copy in [Copy::Now, Copy::Earlier] {
-            let manifests = self.root(copy).join("default/manifests");
+    /// Returns the plaintext SHA-256 of every snapshot ever saved to the genuine repository, by ID.
+    pub(crate) fn genuine_checksums(&self) -> BTreeMap<String, Value> {
+        let mut checksums = BTreeMap::new();
+        for variant in [RepositoryVariant::Current, RepositoryVariant::Earlier] {
+            let manifests = self.root(variant).join("default/manifests");
             for file in files_under(&manifests).iter().filter(|file| file.ends_with(".json")) {
                 let manifest = read_json(&manifests.join(file));
                 let id = manifest["id"].as_str().unwrap().to_owned();
-                all.insert(id, manifest["image"]["plain_sha256"].clone());
+                checksums.insert(id, manifest["image"]["plain_sha256"].clone());
             }
         }
-        all
+        checksums
     }
 
-    /// A machine with a repository of its own that looks like the real one.
-    pub(crate) fn machine(&self, who: Who) -> Machine<'_> {
-        let number = self.cases.fetch_add(1, Ordering::Relaxed);
-        let home = PathBuf::from(self.place.path(&format!("case-{number}")));
+    /// Creates a host with its own copy of the genuine repository.
+    pub(crate) fn create_host(&self, profile: HostProfile) -> Host<'_> {
+        let number = self.next_host_id.fetch_add(1, Ordering::Relaxed);
+        let home = PathBuf::from(self.backup.path(&format!("case-{number}")));
         let root = home.join("repository");
-        copy_tree(&self.root(Copy::Now), &root);
-        if who.knows {
-            let known = PathBuf::from(self.place.path(STATE)).join("repositories");
-            let known = known.read_dir().unwrap().next().unwrap().unwrap().path();
-            let own = StateFolder::of(&home.join(STATE), &url(&root), &BTreeMap::new());
-            copy_tree(&known, own.pin_file().parent().unwrap());
+        copy_tree(&self.root(RepositoryVariant::Current), &root);
+
+        if profile.has_local_state {
+            let genuine_state =
+                PathBuf::from(self.backup.path(LOCAL_STATE_DIR)).join("repositories");
+            let genuine_state = genuine_state.read_dir().unwrap().next().unwrap().unwrap().path();
+            let host_state =
+                StateFolder::of(&home.join(LOCAL_STATE_DIR), &file_url(&root), &BTreeMap::new());
+            copy_tree(&genuine_state, host_state.pin_file().parent().unwrap());
         }
-        Machine { world: self, who, home, root }
+        Host { scenario: self, profile, home, root }
     }
 }
 
-/// An object of each kind in a cluster.
-fn leave_traces(cluster: &str, run: &dyn Fn(&[&str]) -> Said) {
+/// Runs commands that leave an object of each kind under `cluster`.
+fn create_object_of_each_kind(cluster: &str, run: &dyn Fn(&[&str]) -> Said) {
     let run = |args: &[&str]| {
-        let said = run(&[&["--cluster", cluster], args].concat()).ok();
-        said.stdout_text().trim().to_owned()
+        let output = run(&[&["--cluster", cluster], args].concat()).ok();
+        output.stdout_text().trim().to_owned()
     };
     let save = || {
         next_second();
         run(&["snapshot", "save"])
     };
-    let (first, second) = (save(), save());
+
+    let first = save();
+    let second = save();
     run(&["snapshot", "hold", &second, "--reason", "mine"]);
     run(&["snapshot", "delete", &first, "--yes", "--force"]);
     run(&["audit", "--level", "object"]);
 }
 
-/// Whose machine it is.
+/// The state and keys that a simulated host has before the attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Who {
-    /// It has used the repository before.
-    pub(crate) knows: bool,
-    /// It has the public key, and the signing key that belongs to it.
-    pub(crate) key: bool,
+pub(crate) struct HostProfile {
+    /// Whether the host has used the repository before.
+    pub(crate) has_local_state: bool,
+    /// Whether the host has the signing key and the matching public key.
+    pub(crate) has_keys: bool,
 }
 
-/// A machine and its repository; removed when dropped.
-pub(crate) struct Machine<'a> {
-    pub(crate) world: &'a World,
-    pub(crate) who: Who,
+/// A simulated host with its own home directory and copy of the repository. Removed on drop.
+pub(crate) struct Host<'a> {
+    pub(crate) scenario: &'a Scenario,
+    pub(crate) profile: HostProfile,
     pub(crate) home: PathBuf,
+    /// The directory of the host's copy of the repository.
     pub(crate) root: PathBuf,
 }
 
-impl Machine<'_> {
+impl Host<'_> {
     pub(crate) fn run(&self, args: &[&str]) -> Said {
         finish(&mut self.command(args), &[])
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let key = |name: &str| self.world.place.path(&format!("keys/{name}"));
+        let key_path = |name: &str| self.scenario.backup.path(&format!("keys/{name}"));
         let mut command = command(etcdr());
         command.args(args).env("HOME", &self.home).env("TMPDIR", &self.home);
-        command.current_dir(&self.home).env("ETCDR_REPOSITORY", url(&self.root));
-        command.env("ETCDR_IDENTITY", key("identity.txt"));
-        command.env("ETCDCTL_ENDPOINTS", self.world.cluster.endpoint());
-        if self.who.key {
-            command.env("ETCDR_SIGNING_KEY", key("signing.key"));
-            command.env("ETCDR_PUBLIC_KEY", key("signing.pub"));
+        command.current_dir(&self.home).env("ETCDR_REPOSITORY", file_url(&self.root));
+        command.env("ETCDR_IDENTITY", key_path("identity.txt"));
+        command.env("ETCDCTL_ENDPOINTS", self.scenario.cluster.endpoint());
+        if self.profile.has_keys {
+            command.env("ETCDR_SIGNING_KEY", key_path("signing.key"));
+            command.env("ETCDR_PUBLIC_KEY", key_path("signing.pub"));
         }
         command
     }
 
-    /// Keys of the objects that are there.
-    pub(crate) fn keys(&self) -> BTreeSet<String> {
+    /// Returns the keys of all objects in the host's repository.
+    pub(crate) fn object_keys(&self) -> BTreeSet<String> {
         files_under(&self.root).into_iter().collect()
     }
 }
 
-impl Drop for Machine<'_> {
+impl Drop for Host<'_> {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.home);
     }
 }
 
-fn url(root: &Path) -> String {
+fn file_url(root: &Path) -> String {
     format!("file://{}", root.display())
 }
 
 pub(crate) fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for file in files_under(from) {
-        let place = to.join(&file);
-        fs::create_dir_all(place.parent().unwrap()).unwrap();
-        fs::copy(from.join(&file), place).unwrap();
+        let destination = to.join(&file);
+        fs::create_dir_all(destination.parent().unwrap()).unwrap();
+        fs::copy(from.join(&file), destination).unwrap();
     }
 }
 
@@ -279,7 +310,8 @@ pub(crate) fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
 }
 
-pub(crate) fn edit(path: &Path, change: impl FnOnce(&mut Value)) {
+/// Applies `change` to the JSON file at `path`.
+pub(crate) fn edit_json(path: &Path, change: impl FnOnce(&mut Value)) {
     let mut value = read_json(path);
     change(&mut value);
     fs::write(path, serde_json::to_vec(&value).unwrap()).unwrap();
