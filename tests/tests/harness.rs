@@ -1,4 +1,4 @@
-//! The harness itself: it finds the versions it must, its oracle sees differences, its proxy cuts.
+//! Tests for the harness itself: its workload, oracle, clusters, proxy and port allocation.
 #![allow(clippy::unwrap_used, reason = "all of it is tests, helpers too")]
 
 use std::io::{Read as _, Write as _};
@@ -16,32 +16,35 @@ use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::{versions, workload};
 
-fn a_workload_leaves_every_kind_of_trace_and_the_oracle_sees_each(version: &EtcdVersion) {
+fn oracle_detects_everything_that_the_workload_writes(version: &EtcdVersion) {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(version, 1, dir.path());
-    let load = workload::write(&cluster, 7, 6);
+    let summary = workload::write(&cluster, 7, 6);
     workload::enable_auth(&mut cluster);
+
     let before = State::of(&cluster);
     assert!(before.keys.len() > 40, "{} keys", before.keys.len());
     assert_eq!(before.leases.len(), 3, "{:?}", before.leases);
-    assert!(before.keys.values().any(|row| row["lease"].as_i64().is_some()));
+    assert!(before.keys.values().any(|kv| kv["lease"].as_i64().is_some()));
     assert_eq!(before.auth.len(), 4, "{:?}", before.auth);
-    assert!(load.compacted > 1 && load.compacted < load.revision);
-    assert_eq!(cluster.hash_kv(load.revision).len(), 1);
-    let past = keys_at(&cluster, Some(load.compacted + 1));
-    assert_ne!(past, before.keys);
+    assert!(summary.compacted > 1 && summary.compacted < summary.revision);
+    assert_eq!(cluster.hash_kv(summary.revision).len(), 1);
+
+    let earlier_keys = keys_at(&cluster, Some(summary.compacted + 1));
+    assert_ne!(earlier_keys, before.keys);
     before.assert_same(&State::of(&cluster));
 
     cluster.ctl(&["put", "/registry/empty", ""]);
     assert_eq!(before.difference(&State::of(&cluster)).len(), 1, "a new version is a difference");
+
     let lease = before.leases.keys().next().unwrap();
     cluster.ctl(&["lease", "revoke", lease]);
     assert!(before.difference(&State::of(&cluster)).len() > 1, "a revoked lease is a difference");
 }
-test_each_version!(a_workload_leaves_every_kind_of_trace_and_the_oracle_sees_each);
+test_each_version!(oracle_detects_everything_that_the_workload_writes);
 
 #[test]
-fn a_source_is_a_snapshot_with_its_digest_and_a_raw_copy_without() {
+fn source_snapshot_has_a_checksum_and_its_raw_copy_does_not() {
     let source = Source::of(versions::newest());
     assert_eq!(source.bytes().len() % 512, 32);
     assert_eq!(std::fs::metadata(&source.raw).unwrap().len() % 4096, 0);
@@ -49,19 +52,20 @@ fn a_source_is_a_snapshot_with_its_digest_and_a_raw_copy_without() {
 }
 
 #[test]
-fn three_members_elect_and_a_tls_member_answers() {
+fn three_member_and_tls_clusters_start() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(versions::newest(), 3, dir.path());
     assert_eq!(cluster.ask(&["member", "list"])["members"].as_array().unwrap().len(), 3);
 
     let certs = Certs::new();
-    let tls = tempfile::tempdir().unwrap();
-    let secured = Cluster::new_with(versions::newest(), 1, tls.path(), Extra::mutual_tls(&certs));
-    assert_eq!(secured.revision(), 1);
+    let tls_dir = tempfile::tempdir().unwrap();
+    let tls_cluster =
+        Cluster::new_with(versions::newest(), 1, tls_dir.path(), Extra::mutual_tls(&certs));
+    assert_eq!(tls_cluster.revision(), 1);
 }
 
 #[test]
-fn a_proxy_cuts_after_exactly_so_many_bytes() {
+fn proxy_cuts_the_connection_at_the_exact_byte_limit() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let upstream = listener.local_addr().unwrap().to_string();
     thread::spawn(move || {
@@ -69,16 +73,18 @@ fn a_proxy_cuts_after_exactly_so_many_bytes() {
             drop(socket.write_all(&[7; 100_000]));
         }
     });
+
     for limit in [0, 1, 50_000, 99_999] {
         let proxy = Proxy::start(&upstream, Fault::CutAfter(limit));
-        let mut got = Vec::new();
-        drop(TcpStream::connect(&proxy.address).unwrap().read_to_end(&mut got));
-        assert_eq!(got.len() as u64, limit);
+        let mut received = Vec::new();
+        drop(TcpStream::connect(&proxy.address).unwrap().read_to_end(&mut received));
+        assert_eq!(received.len() as u64, limit);
     }
-    let whole = Proxy::start(&upstream, Fault::None);
-    let mut got = Vec::new();
-    TcpStream::connect(&whole.address).unwrap().read_to_end(&mut got).unwrap();
-    assert_eq!(got.len(), 100_000);
+
+    let faultless = Proxy::start(&upstream, Fault::None);
+    let mut received = Vec::new();
+    TcpStream::connect(&faultless.address).unwrap().read_to_end(&mut received).unwrap();
+    assert_eq!(received.len(), 100_000);
 }
 
 #[test]
@@ -92,6 +98,7 @@ fn a_free_port_accepts_no_connection_while_other_threads_start_processes() {
                 }
             });
         }
+
         let ports = (0..10_000).map(|_| free_port());
         let accepted =
             ports.filter(|port| TcpStream::connect(("127.0.0.1", *port)).is_ok()).count();

@@ -1,5 +1,7 @@
-//! The examples that open the crates, as they were first published: a program that began with one
-//! of them compiles with every later release. Never change them.
+//! Frozen copies of the introductory examples of each crate, as first published.
+//!
+//! Programs that are based on these examples must compile with every later release, so never change
+//! the code in this file.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "examples, in tests")]
 
@@ -8,13 +10,14 @@ mod schemas {
 
     #[test]
     fn compiles_and_runs() -> Result<(), Box<dyn std::error::Error>> {
-        // An id sorts by time and carries the revision, so that a listing of keys says both.
+        // An ID sorts by time and contains the revision, so a listing of keys shows both.
         let id: SnapshotId = "20261122T070000Z-r00000000000000012345-1a2b3c4d".parse()?;
         assert_eq!(id.revision(), Revision(12_345));
-        // One snapshot has one spelling, and so one key.
+        // Each snapshot ID has one canonical form, and therefore one object key.
         assert!("20261122T070000Z-r12345-1A2B3C4D".parse::<SnapshotId>().is_err());
 
-        // A configuration is checked as a whole, and unknown keys are named with the nearest one.
+        // The whole configuration is validated, and an unknown key is reported with the closest
+        // match.
         let problems = config::parse(serde_json::json!({ "repositry": {} })).unwrap_err();
         let problem = problems[0].to_string();
         assert!(problem.starts_with("repositry: ") && problem.contains("repository"), "{problem}");
@@ -33,7 +36,7 @@ mod restore_engine {
 
     #[test]
     fn compiles_and_runs() -> Result<(), etcdr_restore_engine::Error> {
-        // A database with one row: key `a` was put at revision 2.
+        // A database with one record: the key `a`, put at revision 2.
         let value = b"\x0a\x01a\x10\x02\x18\x02\x20\x01\x2a\x01x";
         let mut writer = Writer::create(Cursor::new(Vec::new()), 4096)?;
         writer.bucket(b"key")?;
@@ -45,7 +48,7 @@ mod restore_engine {
         assert_eq!(facts::facts(&db)?.revision, Revision(2));
         assert_eq!(scan::live_keys(&db, None)?, 1);
 
-        // One flipped bit in the number of the root page is found.
+        // The check detects one flipped bit in the ID of the root page.
         image[2 * 4096] ^= 1;
         let findings = check(&Db::open(image)?, &Hidden)?;
         assert_eq!(findings[0].code, "bolt.page.id");
@@ -83,7 +86,8 @@ mod repository {
             repository.publish_image(staged, &SnapshotId::new(now, Revision(12), 7)).await?;
         let proven = repository.read_back(&stored).await?;
 
-        // The image is whole and proven. It is no snapshot yet, because no manifest names it.
+        // The data is uploaded and verified, but it is not a snapshot until a manifest refers to
+        // it.
         assert!(repository.list(&cluster).await?.ids.is_empty());
         repository.discard(proven).await?;
         Ok(())
@@ -95,11 +99,11 @@ mod node {
 
     #[test]
     fn compiles_and_runs() {
-        // Endpoints are spelled as for etcdctl; nothing is connected yet.
+        // Endpoints use the same syntax as etcdctl. Checking them does not connect.
         for good in ["127.0.0.1:2379", "https://etcd-0.example:2379", "unix:///run/etcd.sock"] {
             assert!(ConnectOptions::new(good).check().is_ok(), "{good}");
         }
-        // What would mislead is refused, and a password in it is not repeated.
+        // Credentials in the URL are rejected, and the error does not reveal the password.
         let error = ConnectOptions::new("http://root:secret@127.0.0.1:2379").check().unwrap_err();
         assert!(error.to_string().contains("--user"));
         assert!(!error.to_string().contains("secret"));

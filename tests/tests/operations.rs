@@ -1,6 +1,8 @@
-//! The operations without a command line: a live etcd or a file becomes a snapshot, which is
-//! verified, audited, inspected, exported, restored and pruned. The store is in memory or a
-//! directory, the file one that real etcd wrote.
+//! Tests the `operations` crate directly, without the command line.
+//!
+//! Snapshots are saved from a running etcd or imported from a file that etcd wrote. They are then
+//! verified, audited, inspected, exported, restored and pruned. The repository is in memory or in a
+//! local directory.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 
@@ -38,7 +40,7 @@ use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 use tokio::sync::watch;
 
-fn file() -> PathBuf {
+fn snapshot_file() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../restore-engine/tests/data/history-3.5.30.db")
 }
 
@@ -46,11 +48,11 @@ fn now() -> DateTime<Utc> {
     "2026-11-22T07:00:00Z".parse().unwrap()
 }
 
-fn hidden() -> Arc<dyn Progress> {
+fn no_progress() -> Arc<dyn Progress> {
     Arc::new(Hidden)
 }
 
-fn info(recipient: String) -> RepositoryInfo {
+fn repository_info(recipient: String) -> RepositoryInfo {
     RepositoryInfo {
         format: etcdr_schemas::repository::FORMAT,
         repository_id: "0123456789abcdef0123456789abcdef".to_owned(),
@@ -62,17 +64,18 @@ fn info(recipient: String) -> RepositoryInfo {
     }
 }
 
-struct Place {
+/// An encrypted in-memory repository with its decryption key.
+struct RepositoryFixture {
     repository: Repository,
     identities: Identities,
     cluster: ClusterName,
     latest: SnapshotName,
 }
 
-impl Place {
+impl RepositoryFixture {
     async fn new() -> Self {
         let pair = keys::generate();
-        let info = info(pair.recipient);
+        let info = repository_info(pair.recipient);
         let options = StoreOptions::default();
         Self {
             repository: Repository::init(&Location::memory(), &options, info).await.unwrap(),
@@ -93,23 +96,25 @@ impl Place {
             tool_version: "test".to_owned(),
             taken_at: TakenAt::Unknown,
         };
-        let chunks = Box::new(unpack::open(&file()).unwrap());
-        let saved = import::import(&self.repository, request, chunks, &now, &hidden()).await;
+
+        let chunks = Box::new(unpack::open(&snapshot_file()).unwrap());
+        let saved = import::import(&self.repository, request, chunks, &now, &no_progress()).await;
         saved.unwrap().manifest
     }
 
-    async fn export(&self, out: Destination, stop: &StopFlag) -> Result<(), export::Error> {
+    async fn export(&self, destination: Destination, stop: &StopFlag) -> Result<(), export::Error> {
         let Self { repository, identities, cluster, latest } = self;
         let id = repository.resolve(cluster, latest, now()).await.unwrap();
-        let progress = hidden();
-        let done = export::snapshot(repository, cluster, id, identities, out, &progress, stop);
-        let done = done.await?;
-        assert_eq!(done.size, file().metadata().unwrap().len());
+        let progress = no_progress();
+        let exported =
+            export::snapshot(repository, cluster, id, identities, destination, &progress, stop);
+        let exported = exported.await?;
+        assert_eq!(exported.size, snapshot_file().metadata().unwrap().len());
         Ok(())
     }
 }
 
-fn wanted(root: &Path) -> RestoreOptions {
+fn restore_options(root: &Path) -> RestoreOptions {
     let target = |name: &str| Target {
         name: name.to_owned(),
         data_dir: root.join(name),
@@ -133,43 +138,55 @@ fn wanted(root: &Path) -> RestoreOptions {
 }
 
 #[tokio::test]
-async fn what_was_imported_is_sound_and_comes_back_byte_for_byte() {
-    let place = Place::new().await;
-    let manifest = place.import().await;
-    let Place { repository, identities, cluster, .. } = &place;
+async fn imported_snapshot_verifies_and_exports_unchanged() {
+    let fixture = RepositoryFixture::new().await;
+    let manifest = fixture.import().await;
+    let RepositoryFixture { repository, identities, cluster, .. } = &fixture;
+
     for level in Level::ALL {
-        let (id, hidden) = (&manifest.id, hidden());
+        let id = &manifest.id;
+        let progress = no_progress();
         let verified =
-            verify::snapshot(repository, cluster, id, level, identities, &hidden, now()).await;
+            verify::snapshot(repository, cluster, id, level, identities, &progress, now()).await;
         assert!(verified.unwrap().ok, "{level}");
     }
+
     let options = Options { meta: None, prefix_depth: 2, top: 10 };
     let inspected =
-        inspect::snapshot(repository, cluster, &manifest.id, identities, options, &hidden()).await;
+        inspect::snapshot(repository, cluster, &manifest.id, identities, options, &no_progress())
+            .await;
     assert_eq!(inspected.unwrap().subject, manifest.id.to_string());
+
     let dir = tempfile::tempdir().unwrap();
-    let out = dir.path().join("out.db");
-    place.export(Destination::file(out.clone()).unwrap(), &StopFlag::default()).await.unwrap();
-    assert_eq!(std::fs::read(&out).unwrap(), std::fs::read(file()).unwrap());
-    let refused = Destination::file(out).err().unwrap();
-    assert_eq!(refused.diagnosis().safe, wording("restore.target-untouched"));
+    let output_path = dir.path().join("out.db");
+    fixture
+        .export(Destination::file(output_path.clone()).unwrap(), &StopFlag::default())
+        .await
+        .unwrap();
+    assert_eq!(std::fs::read(&output_path).unwrap(), std::fs::read(snapshot_file()).unwrap());
+
+    let error = Destination::file(output_path).err().unwrap();
+    assert_eq!(error.diagnosis().safe, wording("restore.target-untouched"));
 }
 
 #[tokio::test]
-async fn an_export_that_has_to_stop_leaves_no_file_and_says_so() {
-    let place = Place::new().await;
-    place.import().await;
-    let (dir, stop) = (tempfile::tempdir().unwrap(), StopFlag::default());
+async fn interrupted_export_fails_and_leaves_no_file() {
+    let fixture = RepositoryFixture::new().await;
+    fixture.import().await;
+    let dir = tempfile::tempdir().unwrap();
+    let stop = StopFlag::default();
     stop.raise();
-    let out = Destination::file(dir.path().join("out.db")).unwrap();
-    let error = place.export(out, &stop).await.unwrap_err();
+
+    let destination = Destination::file(dir.path().join("out.db")).unwrap();
+    let error = fixture.export(destination, &stop).await.unwrap_err();
     assert_eq!(
         (error.exit_code(), error.to_string().as_str()),
         (ExitCode::Interrupted, wording("command.interrupted"))
     );
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
-    struct Full;
-    impl io::Write for Full {
+
+    struct FullDisk;
+    impl io::Write for FullDisk {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::StorageFull.into())
         }
@@ -177,35 +194,39 @@ async fn an_export_that_has_to_stop_leaves_no_file_and_says_so() {
             Ok(())
         }
     }
-    let out = Destination::stream(Box::new(Full));
-    let error = place.export(out, &StopFlag::default()).await.unwrap_err();
+    let destination = Destination::stream(Box::new(FullDisk));
+    let error = fixture.export(destination, &StopFlag::default()).await.unwrap_err();
     assert_eq!(error.exit_code(), ExitCode::Failed);
 }
 
 #[tokio::test]
-async fn a_snapshot_and_a_file_are_planned_looked_at_and_restored() {
-    let place = Place::new().await;
-    let manifest = place.import().await;
-    let Place { repository, identities, cluster, latest } = &place;
+async fn snapshot_and_file_restore_to_the_same_result() {
+    let fixture = RepositoryFixture::new().await;
+    let manifest = fixture.import().await;
+    let RepositoryFixture { repository, identities, cluster, latest } = &fixture;
+
     let memory = Memory::of(&Settings::default());
     let by_name = restore::open_snapshot(repository, cluster, latest, identities, &memory, now())
         .await
         .unwrap();
     let by_image = restore::open_image(repository, &manifest, identities).await.unwrap();
-    let by_file = restore::open_file(file(), false).await.unwrap();
-    let mut hashes = Vec::new();
+    let by_file = restore::open_file(snapshot_file(), false).await.unwrap();
+
+    let mut results = Vec::new();
     for opened in [by_name, by_image, by_file] {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(opened.source().facts.revision, manifest.revision);
-        let planned = opened.plan(wanted(dir.path())).unwrap();
+        let planned = opened.plan(restore_options(dir.path())).unwrap();
         assert_eq!(planned.report().revision, manifest.revision);
         planned.preflight().unwrap();
         assert_eq!(dir.path().read_dir().unwrap().count(), 0, "nothing is written before");
-        let receipt = planned.carry_out(Arc::new(now), hidden(), &StopFlag::default()).await;
+
+        let receipt = planned.carry_out(Arc::new(now), no_progress(), &StopFlag::default()).await;
         let receipt = receipt.unwrap();
-        // The ids are bound to what is restored, wherever it comes from.
+
+        // The IDs depend only on the restored data, not on where it was read from.
         let plan = &receipt.plan;
-        hashes.push((
+        results.push((
             receipt.hash_kv.hash,
             receipt.live_keys,
             plan.cluster_id,
@@ -215,45 +236,55 @@ async fn a_snapshot_and_a_file_are_planned_looked_at_and_restored() {
             assert!(dir.path().join(name).join("member/snap/db").is_file());
         }
     }
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
+    assert!(results.windows(2).all(|pair| pair[0] == pair[1]), "{results:?}");
 }
 
 #[tokio::test]
-async fn a_restore_that_has_to_stop_writes_nothing() {
-    let (dir, stop) = (tempfile::tempdir().unwrap(), StopFlag::default());
+async fn interrupted_restore_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let stop = StopFlag::default();
     stop.raise();
-    let planned =
-        restore::open_file(file(), false).await.unwrap().plan(wanted(dir.path())).unwrap();
-    let error = planned.carry_out(Arc::new(now), hidden(), &stop).await.unwrap_err();
+
+    let planned = restore::open_file(snapshot_file(), false)
+        .await
+        .unwrap()
+        .plan(restore_options(dir.path()))
+        .unwrap();
+    let error = planned.carry_out(Arc::new(now), no_progress(), &stop).await.unwrap_err();
     assert!(error.to_string().contains(wording("command.interrupted")), "{error}");
-    let left = ["a", "b"].map(|name| dir.path().join(name).exists());
-    assert_eq!(left, [false, false]);
+
+    let exists = ["a", "b"].map(|name| dir.path().join(name).exists());
+    assert_eq!(exists, [false, false]);
 }
 
 #[tokio::test]
-async fn a_prune_without_a_rule_is_refused_and_with_one_keeps_the_newest() {
-    let place = Place::new().await;
-    place.import().await;
-    let Place { repository, cluster, .. } = &place;
-    let run = async |keep_last| {
+async fn prune_requires_a_rule_and_keeps_the_newest_snapshot() {
+    let fixture = RepositoryFixture::new().await;
+    fixture.import().await;
+    let RepositoryFixture { repository, cluster, .. } = &fixture;
+
+    let dry_run_prune = async |keep_last| {
         let policy = Retention { keep_last, ..Retention::default() };
         let memory = Memory::of(&Settings::default());
-        let (grace, changes) = (Span::days(1), Span::days(7));
+        let grace = Span::days(1);
+        let changes = Span::days(7);
         let rules = Rules { retention: &policy, grace, changes };
         prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun).await
     };
-    assert!(matches!(run(None).await, Err(prune::Error::NoRule)));
-    let report = run(Some(1)).await.unwrap();
+
+    assert!(matches!(dry_run_prune(None).await, Err(prune::Error::NoRule)));
+    let report = dry_run_prune(Some(1)).await.unwrap();
     assert_eq!((report.totals.kept, report.totals.deleted), (1, 0));
 }
 
 #[tokio::test]
-async fn a_live_member_is_saved_and_an_audit_finds_the_snapshot_good() {
-    let place = Place::new().await;
-    let Place { repository, identities, cluster, .. } = &place;
+async fn snapshot_of_a_live_member_passes_an_audit() {
+    let fixture = RepositoryFixture::new().await;
+    let RepositoryFixture { repository, identities, cluster, .. } = &fixture;
     let dir = tempfile::tempdir().unwrap();
     let live = Cluster::new(newest(), 1, dir.path());
     live.ctl(&["put", "/key", "value"]);
+
     let request = SaveRequest {
         cluster: cluster.clone(),
         endpoints: vec![ConnectOptions::new(live.endpoint())],
@@ -268,9 +299,10 @@ async fn a_live_member_is_saved_and_an_audit_finds_the_snapshot_good() {
         pace: None,
         agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
     };
-    let saved = capture::save(repository, request, &now, &hidden(), &Always).await.unwrap();
+    let saved = capture::save(repository, request, &now, &no_progress(), &Always).await.unwrap();
     let manifest = &saved.first().unwrap().manifest;
     assert_eq!(manifest.revision.0, live.revision());
+
     let request = AuditRequest {
         recipients: etcdr_operations::trust::TrustedRecipients::default(),
         memory: Memory::of(&Settings::default()),
@@ -287,9 +319,12 @@ async fn a_live_member_is_saved_and_an_audit_finds_the_snapshot_good() {
         seed: 1,
         tool_version: "test".to_owned(),
     };
+
     let (_stopper, stop) = watch::channel(false);
-    let (budget, stop) = (&mut Budget::default(), &mut Stop::new(stop));
-    let audited = audit::run(repository, &request, budget, &now, stop, &hidden()).await.unwrap();
+    let budget = &mut Budget::default();
+    let stop = &mut Stop::new(stop);
+    let audited =
+        audit::run(repository, &request, budget, &now, stop, &no_progress()).await.unwrap();
     let report = audited.report;
     assert_eq!((report.totals.good, report.totals.damaged), (1, 0), "{:?}", report.findings);
     assert_eq!(report.verdict, AuditVerdict::Good, "{:?}", report.findings);
@@ -297,27 +332,35 @@ async fn a_live_member_is_saved_and_an_audit_finds_the_snapshot_good() {
 }
 
 #[tokio::test]
-async fn the_doctor_names_what_works_and_what_does_not() {
+async fn doctor_reports_passed_failed_and_skipped_checks() {
     let dir = tempfile::tempdir().unwrap();
     let live = Cluster::new(newest(), 1, &dir.path().join("live"));
     let location: Location = dir.path().join("store").display().to_string().parse().unwrap();
-    let info = RepositoryInfo { unencrypted: true, recipients: Vec::new(), ..info(String::new()) };
+    let info = RepositoryInfo {
+        unencrypted: true,
+        recipients: Vec::new(),
+        ..repository_info(String::new())
+    };
     Repository::init(&location, &StoreOptions::default(), info).await.unwrap();
+
     let mut config = Config::default();
     config.repository.url = location.to_string();
     config.etcd.endpoint = live.endpoint().to_owned();
+
     let examine = async |config: &Config| {
         let settings = Settings::new(config.clone(), BTreeMap::new()).unwrap();
         doctor::examine(&settings, "0123456789abcdef", &now).await
     };
-    let result = |checks: &[etcdr_schemas::report::ConfigCheck], name: &str| {
+    let result_of = |checks: &[etcdr_schemas::report::ConfigCheck], name: &str| {
         checks.iter().find(|check| check.name == name).map(|check| check.result)
     };
+
     let checks = examine(&config).await;
-    assert_eq!(result(&checks, "etcd.connect"), Some(Checked::Passed), "{checks:?}");
+    assert_eq!(result_of(&checks, "etcd.connect"), Some(Checked::Passed), "{checks:?}");
     assert!(checks.iter().all(|check| check.result != Checked::Failed), "{checks:?}");
+
     drop(live);
     let checks = examine(&config).await;
-    assert_eq!(result(&checks, "etcd.connect"), Some(Checked::Failed), "{checks:?}");
-    assert_eq!(result(&checks, "etcd.alarms"), Some(Checked::Skipped), "{checks:?}");
+    assert_eq!(result_of(&checks, "etcd.connect"), Some(Checked::Failed), "{checks:?}");
+    assert_eq!(result_of(&checks, "etcd.alarms"), Some(Checked::Skipped), "{checks:?}");
 }

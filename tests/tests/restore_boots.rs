@@ -1,6 +1,8 @@
-//! The engine against real etcd, below the command line: volumes that cannot be renamed over, every
-//! target version that a server can start, servers that are killed after a restore, and the
-//! engine's readers on directories that etcd itself wrote.
+//! Tests the restore engine against real etcd, without the command line.
+//!
+//! The tests cover mounted volumes that cannot be replaced by a rename, every target version that a
+//! server can start, servers that are killed after a restore, and reading data directories that
+//! etcd itself wrote.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 
 use std::fs;
@@ -33,9 +35,9 @@ fn now() -> DateTime<Utc> {
     DateTime::from_timestamp(1_800_000_000, 0).unwrap()
 }
 
-/// A plan that restores a snapshot file to `written` of these members without the command line,
-/// revision unchanged.
-fn planned(file: &Path, members: &[MemberAt], written: &[MemberAt]) -> RestoreRequest {
+/// Returns a request that restores `file` for the `targets` among `members`, without a revision
+/// bump.
+fn restore_request(file: &Path, members: &[MemberAt], targets: &[MemberAt]) -> RestoreRequest {
     let image = LocalFile::open(file).unwrap();
     let target = |member: &MemberAt| Target {
         name: member.name.clone(),
@@ -43,12 +45,13 @@ fn planned(file: &Path, members: &[MemberAt], written: &[MemberAt]) -> RestoreRe
         wal_dir: member.wal_dir.clone(),
         advertise: None,
     };
+
     let source = stream::Source::inspect("file".into(), image, None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
         initial_cluster: InitialCluster::parse(&initial_cluster(members)).unwrap(),
         token: "fresh".into(),
-        targets: written.iter().map(target).collect(),
+        targets: targets.iter().map(target).collect(),
         target_version: None,
         bump: Bump::None,
         mark_compacted: false,
@@ -61,43 +64,54 @@ fn planned(file: &Path, members: &[MemberAt], written: &[MemberAt]) -> RestoreRe
     RestoreRequest { source, options }
 }
 
-fn carry_out(disk: &Disk, file: &Path, request: RestoreRequest) -> Result<RestoreReceipt, Error> {
+fn run_restore(disk: &Disk, file: &Path, request: RestoreRequest) -> Result<RestoreReceipt, Error> {
     let bytes = fs::read(file).unwrap();
     let chunks: Vec<_> = bytes.chunks(1 << 16).map(Bytes::copy_from_slice).collect();
     let chunks = chunks.into_iter().map(io::Result::Ok);
     restore_on(disk, &plan::plan(request).unwrap(), chunks, &now, &Hidden)
 }
 
-fn write(file: &Path, members: &[MemberAt], version: TargetVersion) -> RestoreReceipt {
-    let mut request = planned(file, members, members);
+fn restore_for_version(
+    file: &Path,
+    members: &[MemberAt],
+    version: TargetVersion,
+) -> RestoreReceipt {
+    let mut request = restore_request(file, members, members);
     request.options.target_version = Some(version);
-    carry_out(&Disk::default(), file, request).unwrap()
+    run_restore(&Disk::default(), file, request).unwrap()
 }
 
-/// Starts an etcd on a member's directory, and does not wait for it.
-fn start(version: &EtcdVersion, member: &MemberAt, all: &[MemberAt], more: &[&str]) -> Started {
+/// Starts etcd on a member's data directory, without waiting for it to become ready.
+fn spawn_etcd(
+    version: &EtcdVersion,
+    member: &MemberAt,
+    members: &[MemberAt],
+    extra_args: &[&str],
+) -> EtcdProcess {
     let client = format!("http://127.0.0.1:{}", free_port());
     let mut etcd = command(version.tool("etcd"));
-    etcd.args(["--name", &member.name, "--initial-cluster", &initial_cluster(all)]);
+    etcd.args(["--name", &member.name, "--initial-cluster", &initial_cluster(members)]);
     etcd.arg("--data-dir").arg(&member.data_dir).arg("--unsafe-no-fsync");
     etcd.args(["--listen-peer-urls", &member.peer, "--initial-advertise-peer-urls", &member.peer]);
     etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    etcd.args(more);
+    etcd.args(extra_args);
     let log = member.data_dir.with_extension("log");
-    Started { running: Running::start(&mut etcd, &log), client, version: version.clone() }
+    EtcdProcess { process: Running::start(&mut etcd, &log), client, version: version.clone() }
 }
 
-struct Started {
-    running: Running,
+/// An etcd process that may not be ready to serve requests.
+struct EtcdProcess {
+    process: Running,
     client: String,
     version: EtcdVersion,
 }
 
-impl Started {
-    /// Asks for a key by consensus; `None` without a leader.
+impl EtcdProcess {
+    /// Reads `key` with a linearizable read. Returns `None` if the read fails, as it does without a
+    /// leader.
     fn get(&self, key: &str) -> Option<String> {
-        let said = self.ctl(&["--command-timeout=1s", "get", key]);
-        (said.code == 0).then(|| said.stdout_text())
+        let output = self.ctl(&["--command-timeout=1s", "get", key]);
+        (output.code == 0).then(|| output.stdout_text())
     }
 
     fn ctl(&self, args: &[&str]) -> Said {
@@ -106,149 +120,176 @@ impl Started {
         finish(&mut ctl, &[])
     }
 
-    fn waits_for(&mut self, what: &str, so: impl Fn(&Self) -> bool) {
-        let began = Instant::now();
-        while !so(self) {
-            let alive = self.running.alive() && began.elapsed() < Duration::from_secs(60);
-            assert!(alive, "{what}:\n{}", self.running.log());
+    /// Polls `condition`, and fails the test if etcd exits or the wait times out.
+    fn wait_for(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let start = Instant::now();
+        while !condition(self) {
+            let can_keep_waiting =
+                self.process.alive() && start.elapsed() < Duration::from_secs(60);
+            assert!(can_keep_waiting, "{description}:\n{}", self.process.log());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 }
 
-/// An etcd that starts after the last look of a restore has its old directory back: it waits for
-/// the lock with the old database open, and would replay the new log over it.
-fn an_etcd_that_starts_while_its_directory_is_moved_keeps_it(version: &EtcdVersion) {
+/// If etcd starts after the last lock check of a restore, the restore must put the old directory
+/// back. That etcd waits for the lock with the old database open, and would replay the new WAL over
+/// it.
+fn restore_rolls_back_if_etcd_starts_during_the_swap(version: &EtcdVersion) {
     let source = Source::of(version);
     let dir = TempDir::new().unwrap();
     let member = MemberAt::new("m", dir.path().join("m"));
     let old = Cluster::boot(version, vec![member.clone()], Extra::default());
     old.ctl(&["put", "/only/here", "1"]);
     drop(old);
+
     let members = std::slice::from_ref(&member);
-    let mut request = planned(&source.file, members, members);
+    let mut request = restore_request(&source.file, members, members);
     request.options.replace = true;
 
     let started = Arc::new(Mutex::new(None));
-    let (holder, at, which) = (Arc::clone(&started), member.clone(), version.clone());
+    let etcd_slot = Arc::clone(&started);
+    let etcd_member = member.clone();
+    let etcd_version = version.clone();
     let disk = Disk::watched(move |step| {
-        // The first one; the second one puts it back.
-        let mut holder = holder.lock().unwrap();
-        if matches!(step, Step::Exchange(..)) && holder.is_none() {
-            let mut etcd = start(&which, &at, std::slice::from_ref(&at), &[]);
-            let fds = format!("/proc/{}/fd", etcd.running.id());
-            etcd.waits_for("it opens the database", |_| {
+        // Start etcd only at the first exchange. The second exchange is the rollback.
+        let mut etcd_slot = etcd_slot.lock().unwrap();
+        if matches!(step, Step::Exchange(..)) && etcd_slot.is_none() {
+            let mut etcd =
+                spawn_etcd(&etcd_version, &etcd_member, std::slice::from_ref(&etcd_member), &[]);
+            let fds = format!("/proc/{}/fd", etcd.process.id());
+            etcd.wait_for("it opens the database", |_| {
                 let mut fds = fs::read_dir(&fds).unwrap().flatten();
                 fds.any(|fd| fs::read_link(fd.path()).is_ok_and(|file| file.ends_with("db")))
             });
-            *holder = Some(etcd);
+            *etcd_slot = Some(etcd);
         }
         Ok(())
     });
-    let error = carry_out(&disk, &source.file, request).unwrap_err();
+
+    let error = run_restore(&disk, &source.file, request).unwrap_err();
     assert!(matches!(error, Error::Busy { .. }), "{error}");
+
     let mut etcd = started.lock().unwrap().take().unwrap();
-    etcd.waits_for("it serves", |etcd| etcd.get("/only/here").is_some());
+    etcd.wait_for("it serves", |etcd| etcd.get("/only/here").is_some());
     assert!(etcd.get("/only/here").unwrap().contains("/only/here"), "{version:?}");
+
     let names = fs::read_dir(dir.path()).unwrap().flatten().map(|entry| entry.file_name());
     let mut names: Vec<_> = names.collect();
     names.sort();
     assert_eq!(names, ["m", "m.log"], "{version:?}");
 }
-test_each_version!(an_etcd_that_starts_while_its_directory_is_moved_keeps_it);
+test_each_version!(restore_rolls_back_if_etcd_starts_during_the_swap);
 
-/// Members that were restored one by one, with one token and the same URLs.
+/// The members are restored separately, with the same token and the same URLs.
 #[test]
 #[ignore = "extended: needs several etcd versions"]
-fn members_of_one_restore_meet_and_those_of_two_never_do() {
+fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
     for version in versions() {
-        let (source, dir) = (Source::of(version), TempDir::new().unwrap());
-        let other = dir.path().join("other.db");
-        let bytes = fs::read(&Source::of(other_than(version)).file).unwrap();
-        fs::write(&other, bytes).unwrap();
+        let source = Source::of(version);
+        let dir = TempDir::new().unwrap();
+        let other_snapshot = dir.path().join("other.db");
+        let bytes = fs::read(&Source::of(another_version(version)).file).unwrap();
+        fs::write(&other_snapshot, bytes).unwrap();
         let members = ["a", "b"].map(|name| MemberAt::new(name, dir.path().join(name)));
-        let by_one = |file: &Path, at: usize| {
-            let request = planned(file, &members, &members[at..=at]);
-            carry_out(&Disk::default(), file, request).unwrap().plan.cluster_id
+        let restore_member = |file: &Path, index: usize| {
+            let request = restore_request(file, &members, &members[index..=index]);
+            run_restore(&Disk::default(), file, request).unwrap().plan.cluster_id
         };
-        let mixed = [by_one(&source.file, 0), by_one(&other, 1)];
-        assert_ne!(mixed[0], mixed[1]);
-        let running = [0, 1].map(|at| start(version, &members[at], &members, &[]));
-        // Each has tried to reach the other, and has had time for an election.
+
+        let cluster_ids = [restore_member(&source.file, 0), restore_member(&other_snapshot, 1)];
+        assert_ne!(cluster_ids[0], cluster_ids[1]);
+
+        let servers = [0, 1].map(|index| spawn_etcd(version, &members[index], &members, &[]));
+        // Wait until each member has tried to reach the other and has had time for an election.
         let has_rejected =
-            |etcd: &Started| etcd.running.log().to_lowercase().contains("id mismatch");
-        let logs = || running.iter().map(|etcd| etcd.running.log()).collect::<String>();
-        until("each rejects the other", || running.iter().all(has_rejected), logs);
-        for etcd in &running {
+            |etcd: &EtcdProcess| etcd.process.log().to_lowercase().contains("id mismatch");
+        let logs = || servers.iter().map(|etcd| etcd.process.log()).collect::<String>();
+        until("each rejects the other", || servers.iter().all(has_rejected), logs);
+
+        for etcd in &servers {
             assert_eq!(etcd.get("any"), None, "{version:?} has a leader");
         }
         let logs = logs();
         assert!(logs.to_lowercase().contains("cluster id mismatch"), "{version:?}: {logs}");
-        drop(running);
-        // The other one again, from the first one's snapshot.
+        drop(servers);
+
+        // Restore the second member again, from the same snapshot as the first.
         fs::remove_dir_all(&members[1].data_dir).unwrap();
-        assert_eq!(by_one(&source.file, 1), mixed[0]);
+        assert_eq!(restore_member(&source.file, 1), cluster_ids[0]);
         let cluster = Cluster::boot(version, members.to_vec(), Extra::default());
         let hashes = cluster.hash_kv(source.load.revision);
         assert_eq!(hashes, [source.hash, source.hash], "{version:?}");
     }
 }
 
-fn other_than(version: &EtcdVersion) -> &'static EtcdVersion {
+fn another_version(version: &EtcdVersion) -> &'static EtcdVersion {
     versions().iter().find(|other| *other != version).unwrap()
 }
 
-/// Ids that etcd would not have computed are no obstacle to what comes later.
-fn a_restored_cluster_takes_members_and_can_be_forced_to_be_a_new_one(version: &EtcdVersion) {
-    let (source, dir) = (Source::of(version), TempDir::new().unwrap());
+/// etcdr derives IDs differently from etcd, which must not affect later membership changes.
+fn restored_cluster_supports_member_add_and_force_new_cluster(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let dir = TempDir::new().unwrap();
     let [first, second] = ["a", "b"].map(|name| MemberAt::new(name, dir.path().join(name)));
-    let alone = std::slice::from_ref(&first);
-    carry_out(&Disk::default(), &source.file, planned(&source.file, alone, alone)).unwrap();
-    let mut one = start(version, &first, alone, &[]);
-    one.waits_for("it serves", |etcd| etcd.get("any").is_some());
-    let added = one.ctl(&["member", "add", "b", "--peer-urls", &second.peer]);
+    let only_first = std::slice::from_ref(&first);
+    run_restore(
+        &Disk::default(),
+        &source.file,
+        restore_request(&source.file, only_first, only_first),
+    )
+    .unwrap();
+
+    let mut first_etcd = spawn_etcd(version, &first, only_first, &[]);
+    first_etcd.wait_for("it serves", |etcd| etcd.get("any").is_some());
+
+    let added = first_etcd.ctl(&["member", "add", "b", "--peer-urls", &second.peer]);
     assert_eq!(added.code, 0, "{}", added.stderr);
     let both = [first.clone(), second.clone()];
-    let joins = ["--initial-cluster-state", "existing"];
-    let mut two = start(version, &second, &both, &joins);
-    two.waits_for("it has joined", |etcd| etcd.get("any").is_some());
-    let id = |etcd: &Started| {
-        let said = etcd.ctl(&["endpoint", "status", "-w", "json"]).json();
-        said[0]["Status"]["header"]["cluster_id"].as_u64().unwrap()
-    };
-    let before = id(&one);
-    assert_eq!(id(&two), before);
-    drop((one, two));
-    let mut forced = start(version, &first, alone, &["--force-new-cluster"]);
-    forced.waits_for("it serves alone", |etcd| etcd.get("any").is_some());
-    assert_eq!(id(&forced), before);
-}
-test_each_version!(a_restored_cluster_takes_members_and_can_be_forced_to_be_a_new_one);
+    let join_flags = ["--initial-cluster-state", "existing"];
+    let mut second_etcd = spawn_etcd(version, &second, &both, &join_flags);
+    second_etcd.wait_for("it has joined", |etcd| etcd.get("any").is_some());
 
-/// Damage in a data directory; a torn log and other notices are not.
-fn damage(member: &MemberAt) -> Vec<String> {
-    let found = check::data_dir(&member.data_dir, member.wal_dir.as_deref(), &Hidden).unwrap();
-    let damage = found.findings.into_iter().filter(|finding| finding.severity == Severity::Damage);
+    let cluster_id = |etcd: &EtcdProcess| {
+        let output = etcd.ctl(&["endpoint", "status", "-w", "json"]).json();
+        output[0]["Status"]["header"]["cluster_id"].as_u64().unwrap()
+    };
+    let original_id = cluster_id(&first_etcd);
+    assert_eq!(cluster_id(&second_etcd), original_id);
+    drop((first_etcd, second_etcd));
+
+    let mut forced = spawn_etcd(version, &first, only_first, &["--force-new-cluster"]);
+    forced.wait_for("it serves alone", |etcd| etcd.get("any").is_some());
+    assert_eq!(cluster_id(&forced), original_id);
+}
+test_each_version!(restored_cluster_supports_member_add_and_force_new_cluster);
+
+/// Returns the corruption findings for a data directory. Notices, such as a torn WAL, are excluded.
+fn corruption_findings(member: &MemberAt) -> Vec<String> {
+    let report = check::data_dir(&member.data_dir, member.wal_dir.as_deref(), &Hidden).unwrap();
+    let damage = report.findings.into_iter().filter(|finding| finding.severity == Severity::Damage);
     damage.map(|finding| format!("{}: {}", finding.code, finding.message)).collect()
 }
 
 fn mounted_volumes_boot_and_survive_a_kill_for_every_target_version(version: &EtcdVersion) {
     let minor = |target: &TargetVersion| u32::from(target.minor());
-    for target in TargetVersion::ALL.iter().filter(|t| minor(t) <= version.number.1) {
+    for target in TargetVersion::ALL.iter().filter(|target| minor(target) <= version.number.1) {
         let source = Source::of(version);
         let dir = TempDir::new().unwrap();
         let [data_dir, wal_dir] = ["volume", "log"].map(|name| dir.path().join(name));
-        // What a fresh file system looks like where it is mounted.
+        // A freshly mounted file system contains only `lost+found`.
         fs::create_dir_all(data_dir.join("lost+found")).unwrap();
         fs::create_dir_all(&wal_dir).unwrap();
         let member = MemberAt { wal_dir: Some(wal_dir), ..MemberAt::new("m", data_dir) };
-        let receipt = write(&source.file, std::slice::from_ref(&member), *target);
+
+        let receipt = restore_for_version(&source.file, std::slice::from_ref(&member), *target);
         assert_eq!(u64::from(receipt.hash_kv.hash), source.hash.0);
-        assert_eq!(damage(&member), Vec::<String>::new());
+        assert_eq!(corruption_findings(&member), Vec::<String>::new());
 
         let mut first = Cluster::boot(version, vec![member.clone()], Extra::default());
         assert_eq!(first.hash_kv(source.load.revision), [source.hash]);
         source.state.assert_same(&State::of(&first));
+
         first.ctl(&["put", "/after", "one"]);
         first.kill();
         let second = Cluster::boot(version, vec![member], Extra::default());
@@ -257,20 +298,22 @@ fn mounted_volumes_boot_and_survive_a_kill_for_every_target_version(version: &Et
 }
 test_each_version!(mounted_volumes_boot_and_survive_a_kill_for_every_target_version);
 
-fn what_etcd_itself_wrote_reads_as_undamaged(version: &EtcdVersion) {
+fn data_directory_written_by_etcd_passes_the_check(version: &EtcdVersion) {
     let dir = TempDir::new().unwrap();
-    // Snapshots of raft often, so that `.snap` files of etcd's own are there to be read.
+    // Take Raft snapshots often, so that etcd writes `.snap` files to read.
     let server_args = vec!["--snapshot-count=20".to_owned()];
-    let extra = Extra { server_args, ..Extra::default() };
-    let mut cluster = Cluster::new_with(version, 1, dir.path(), extra);
+    let settings = Extra { server_args, ..Extra::default() };
+    let mut cluster = Cluster::new_with(version, 1, dir.path(), settings);
     workload::write(&cluster, 7, 60);
     // etcd commits its database every 100 ms.
     std::thread::sleep(Duration::from_millis(300));
+
     let member = cluster.members[0].clone();
     cluster.kill();
-    assert_eq!(damage(&member), Vec::<String>::new(), "{version:?}");
-    let found = check::data_dir(&member.data_dir, None, &Hidden).unwrap();
-    assert!(found.raft_snapshot.is_some_and(|snap| snap.metadata.index >= 20), "{version:?}");
-    assert!(found.log.entries.is_some_and(|(_, last)| last >= 60));
+
+    assert_eq!(corruption_findings(&member), Vec::<String>::new(), "{version:?}");
+    let report = check::data_dir(&member.data_dir, None, &Hidden).unwrap();
+    assert!(report.raft_snapshot.is_some_and(|snap| snap.metadata.index >= 20), "{version:?}");
+    assert!(report.log.entries.is_some_and(|(_, last)| last >= 60));
 }
-test_each_version!(what_etcd_itself_wrote_reads_as_undamaged);
+test_each_version!(data_directory_written_by_etcd_passes_the_check);
