@@ -383,7 +383,7 @@ pub(super) static REPLICATION_LATE: ConditionKind = mild("copies.late", || {
     message![
         "Check that the secondary repository is reachable. Snapshots are still saved to the \
          primary repository. To replicate manually, run ",
-        Subcommand::Copy,
+        Subcommand::Copy.args(["--all", "--to", "NAME"]),
         "."
     ]
 });

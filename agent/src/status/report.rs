@@ -340,7 +340,7 @@ fn snapshot_lag_warning(replica: &CopiesSeen, now: DateTime<Utc>) -> Option<Stat
     if let Some(failure) = &replica.failure {
         text.push_str(&format!(": {}", failure.error));
         let cause = Message::from_fields(&failure.next, &failure.next_parts);
-        advice = cause.then(" Snapshots are still saved to the primary repository.");
+        advice = cause.then(" Saving snapshots does not depend on replication.");
     }
     Some(REPLICATION_LATE.warning_with_advice(
         waiting_since + target_lag,

@@ -68,7 +68,7 @@ pub(super) struct Args {
     #[arg(long)]
     undo: bool,
 
-    /// Restore missing host files, and start etcd if its manifest was one of them
+    /// Restore missing host files. Starts etcd if its manifest was missing and its data is intact
     #[arg(long)]
     files: bool,
 

@@ -248,7 +248,7 @@ fn import_notes(manifest: &Manifest, taken_at: TakenAt, origin: &ClusterOrigin) 
             time_note(time, ", the time in the file name (override with --taken-at TIME)")
         }
         TakenAt::Unknown => NoticeKind::ImportTimeUnknown.with(
-            "the snapshot's time is unknown, so the snapshot is never treated as the latest. To \
+            "the snapshot's time is unknown, so the snapshot is treated as the oldest. To \
              set the time, import the file with --taken-at TIME",
         ),
     }];

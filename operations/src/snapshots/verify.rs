@@ -87,7 +87,8 @@ pub const CHAIN_BROKEN: FindingKind = FindingKind {
 pub const SUSPECT: FindingKind = FindingKind {
     code: "snapshot.suspect",
     severity: Severity::Warning,
-    advice: "Check the affected members, and prefer a snapshot that is not marked as suspect.",
+    advice: "Check the affected members. If they had different data or a CORRUPT alarm, prefer a \
+             snapshot that is not marked as suspect.",
     commands: &[],
 };
 /// An earlier snapshot of the same etcd cluster has a higher revision.

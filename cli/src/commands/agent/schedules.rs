@@ -85,7 +85,8 @@ fn cluster_pause_note() -> Message {
     message![
         "no agent of this cluster will start a snapshot for these schedules until you run ",
         Subcommand::AgentResume.args(["--all"]),
-        ". A snapshot in progress will finish. The other agents will show the pause within a minute"
+        ". A snapshot in progress will finish. The other agents will show the pause within a \
+         minute. An agent that cannot read the repository ignores the pause"
     ]
 }
 

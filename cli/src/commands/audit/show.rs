@@ -178,8 +178,8 @@ fn summary_lines(report: &AuditReport) -> Vec<String> {
 
     if inventory.unlisted_images > 0 {
         lines.push(format!(
-            "the data of {} remains until the next prune, and can still be decrypted with the same \
-             keys",
+            "the data of {} remains until a prune after the grace period, and can still be \
+             decrypted with the same keys",
             counted(inventory.unlisted_images, "deleted snapshot")
         ));
     }

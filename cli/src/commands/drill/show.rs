@@ -150,5 +150,5 @@ pub(super) fn print_sandbox_instructions(sandbox: &Path) {
         sandbox.display()
     ));
     output::say("    # if authentication is enabled, add --user root:drill");
-    output::say("    etcdr drill --clean   # removes the sandbox");
+    output::say("    etcdr drill --clean   # removes all kept sandboxes; repeat any --sandbox");
 }

@@ -73,8 +73,9 @@ fn render_text(report: &KeyChangeReport) -> String {
         return lines.join("\n");
     }
 
+    lines.push("On hosts that set repository.recipients, change that setting.".to_owned());
     lines.push(if report.signed {
-        "Hosts that have the public key accept this list automatically. On every other host, run:"
+        "Other hosts accept this list automatically if they have the public key. On the rest, run:"
             .to_owned()
     } else {
         "Other hosts keep using the previous list and report a warning. On each of them, run:"

@@ -178,7 +178,7 @@ fn corruption_error(report: &InspectReport) -> CliError {
         safe: "Nothing was changed.".into(),
         next: message![
             "Run ",
-            Subcommand::Inspect,
+            Subcommand::Inspect.command().value(&report.subject),
             " to see all findings and what is still readable. If you need to restore, use another \
              snapshot."
         ],

@@ -28,7 +28,8 @@ const NEW_SNAPSHOT_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save
 const REPAIR_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Recovery points \
     between the affected revision and the next snapshot cannot be restored. Snapshots are not \
     affected. If another repository has these changes, delete any corrupt segment from this \
-    repository, then copy the changes back with `etcdr copy --all`.";
+    repository, then copy the changes back with `etcdr copy --all`. Pass the other repository as \
+    --repository and this one as --to.";
 
 /// A segment is corrupt.
 pub const DAMAGED: FindingKind = FindingKind {
@@ -41,8 +42,8 @@ pub const DAMAGED: FindingKind = FindingKind {
 pub const LOST_RECORD: FindingKind = FindingKind {
     code: "stream.record",
     severity: Severity::Warning,
-    advice: "Find out who changed or deleted the timeline record. An agent that archives changes \
-             will rewrite the record within an hour.",
+    advice: "Find out who changed or deleted the timeline record. An agent that is writing this \
+             timeline will rewrite the record within an hour.",
     commands: &[],
 };
 /// A range of revisions is missing from a timeline.

@@ -107,8 +107,9 @@ pub(super) fn orphan_finding(orphan: &OrphanImage) -> Finding {
     match orphan.snapshot {
         Some(_) => kinds::IMAGE_ORPHAN
             .at(&*orphan.key, format!("the snapshot data ({size} bytes) has no manifest")),
-        None => kinds::IMAGE_PART
-            .at(&*orphan.key, format!("the upload ({size} bytes) was never committed")),
+        None => {
+            kinds::IMAGE_PART.at(&*orphan.key, format!("the upload ({size} bytes) has no manifest"))
+        }
     }
 }
 

@@ -62,7 +62,9 @@ kinds! {
         "Before you delete this data, find out whether a backup was interrupted or its manifest \
          was deleted.";
     /// An interrupted save left an uncommitted upload behind.
-    IMAGE_PART = "image.part", Notice, "Delete the object while no backup is running.";
+    IMAGE_PART = "image.part", Notice, "Before you delete this object, check that it is not the \
+                                        data of a deleted snapshot that you still need. Pruning \
+                                        removes it after the grace period.";
     /// A snapshot is not encrypted, although the repository uses encryption.
     IMAGE_PLAIN = "image.plain", Warning,
         "Find out who saved this snapshot unencrypted. Anyone with read access to the repository \

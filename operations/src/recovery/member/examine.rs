@@ -22,9 +22,9 @@ use super::record::{Disk, MemberRecord};
 /// The name of the marker file in the data directory that identifies its disk.
 const DISK_MARKER_FILE: &str = ".etcdr-disk";
 
-const COMPARE_MEMBERS_ADVICE: &str = "Compare the members with `etcdctl endpoint hashkv \
-    --cluster`. If only this member differs, run `etcdr node leave --yes` and then \
-    `etcdr node replace` to rebuild it from the other members.";
+const COMPARE_MEMBERS_ADVICE: &str = "Compare the members at the same revision (--rev) with \
+    `etcdctl endpoint hashkv --cluster`. If only this member differs, run `etcdr node leave \
+    --yes` and then `etcdr node replace --yes` to rebuild it from the other members.";
 
 /// The result of examining a member's data directory.
 #[derive(Debug)]
@@ -231,7 +231,7 @@ fn non_fatal_finding(checked: DataDir) -> Option<Finding> {
         let first = rows.into_iter().find(|finding| finding.severity == Severity::Damage)?;
         let message = format!("the member has invalid data at {}: {}", first.place, first.message);
         let commands =
-            vec![Subcommand::NodeLeave.args(["--yes"]), Subcommand::NodeReplace.command()];
+            vec![Subcommand::NodeLeave.args(["--yes"]), Subcommand::NodeReplace.args(["--yes"])];
         Some(Finding { message, advice: COMPARE_MEMBERS_ADVICE.to_owned(), commands, ..first })
     })
 }

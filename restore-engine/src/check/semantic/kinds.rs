@@ -35,8 +35,8 @@ kinds! {
     /// A record remains that a finished compaction should have removed.
     LEFTOVER = "mvcc.compaction.leftover", Warning,
         "No action is needed, because etcd ignores this record. To remove it, use `etcdr restore \
-         --rebuild`.",
-        [(Subcommand::Restore, &["--rebuild"])];
+         --history current`.",
+        [(Subcommand::Restore, &["--history", "current"])];
     /// A compaction was still in progress.
     UNFINISHED = "mvcc.compaction.unfinished", Notice,
         "No action is needed. etcd finishes the compaction the next time it starts.";

@@ -30,11 +30,7 @@ fn schedule_cases() -> Vec<KeyCase> {
             AGENT,
             CoveredBy("a_reload_is_taken_and_a_broken_one_leaves_the_old_one"),
         ),
-        (
-            "schedules[].time_zone",
-            AGENT,
-            CoveredBy("skipped_local_time_ticks_once_after_the_gap"),
-        ),
+        ("schedules[].time_zone", AGENT, CoveredBy("skipped_local_time_ticks_once_after_the_gap")),
         (
             "schedules[].jitter",
             AGENT,

@@ -23,7 +23,11 @@ pub(super) fn cases() -> Vec<KeyCase> {
         ("capture.max_hold", SAVE_COMMAND, Inline(check_max_hold)),
         ("capture.max_lag", SAVE_COMMAND, CoveredBy("lagging_follower_is_chosen_after_the_leader")),
         ("capture.spool.directory", SAVE_COMMAND, Inline(check_spool)),
-        ("capture.spool.max_size", SAVE_COMMAND, CoveredBy("spool_settings_come_from_the_configuration")),
+        (
+            "capture.spool.max_size",
+            SAVE_COMMAND,
+            CoveredBy("spool_settings_come_from_the_configuration"),
+        ),
         ("capture.back_off.enabled", SAVE_COMMAND, Inline(check_back_off_enabled)),
         ("capture.back_off.wal_fsync", SAVE_COMMAND, Inline(check_back_off_fsync)),
         ("capture.back_off.latency", SAVE_COMMAND, Inline(check_back_off_latency)),

@@ -4,8 +4,7 @@ use serde_json::{Value, json};
 
 use super::{ConfigFixture, CoveredBy, Inline, KeyCase};
 
-const SIGNED_REPORT_TEST: &str =
-    "each_drill_stores_a_signed_report_and_notifies_once_per_change";
+const SIGNED_REPORT_TEST: &str = "each_drill_stores_a_signed_report_and_notifies_once_per_change";
 const SCHEDULED_DRILL_TEST: &str =
     "an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof";
 
@@ -16,7 +15,11 @@ pub(super) fn cases() -> Vec<KeyCase> {
 fn setup_cases() -> Vec<KeyCase> {
     vec![
         ("drills.cron", "agent", CoveredBy(SCHEDULED_DRILL_TEST)),
-        ("drills.time_zone", "agent", CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path")),
+        (
+            "drills.time_zone",
+            "agent",
+            CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path"),
+        ),
         (
             "drills.scenarios[]",
             "drill",

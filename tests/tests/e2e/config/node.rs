@@ -3,7 +3,8 @@
 use super::{CoveredBy, KeyCase};
 
 pub(super) fn cases() -> Vec<KeyCase> {
-    const OUTLIVES_SUPERVISOR_TEST: &str = "etcd_survives_the_supervisor_and_the_next_supervisor_adopts_it";
+    const OUTLIVES_SUPERVISOR_TEST: &str =
+        "etcd_survives_the_supervisor_and_the_next_supervisor_adopts_it";
     const STOPS_WITH_SUPERVISOR_TEST: &str = "one_that_is_to_stop_with_etcdr_does";
     const VALIDATION_TEST: &str = "every_page_is_checked_where_that_is_asked_for_and_there_is_time";
     const RESTART_BACKOFF_TEST: &str =

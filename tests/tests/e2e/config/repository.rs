@@ -141,7 +141,11 @@ fn retention_cases() -> Vec<KeyCase> {
         ("retention.time_zone", prune, Inline(check_time_zone)),
         ("prune.grace", "prune, audit", Inline(check_grace)),
         ("prune.cron", "agent", CoveredBy("the_retention_is_carried_out_on_its_schedule")),
-        ("prune.time_zone", "agent", CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path")),
+        (
+            "prune.time_zone",
+            "agent",
+            CoveredBy("every_invalid_schedule_setting_is_reported_with_its_path"),
+        ),
     ]
 }
 
