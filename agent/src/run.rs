@@ -34,13 +34,13 @@ use tasks::TaskSet;
 mod archiving;
 mod capturing;
 mod copying;
+mod defragmenting;
 pub(crate) mod drilling;
-mod duties;
 mod host_files;
+mod maintenance_tasks;
 mod monitor;
 mod pauses;
 mod requests;
-mod round;
 mod store_monitor;
 mod tasks;
 mod trust;
@@ -310,12 +310,14 @@ fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::R
         tasks.start(&schedule.name, move || capturing::run_schedule(shared, name, stop).boxed());
     }
 
-    for task in duties::MaintenanceTask::ALL {
+    for task in maintenance_tasks::MaintenanceTask::ALL {
         if task.cron(&shared.settings().config).is_some() {
             let shared = Arc::clone(shared);
             let stop = stop.clone();
             let name = format!("_{}", task.name());
-            tasks.start(&name, move || duties::run_on_schedule(shared, task, stop).boxed());
+            tasks.start(&name, move || {
+                maintenance_tasks::run_on_schedule(shared, task, stop).boxed()
+            });
         }
     }
 

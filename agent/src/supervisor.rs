@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Error;
 
-mod keep;
+mod monitoring;
 mod recover;
 
 /// The interval at which the supervisor checks for operator requests.

@@ -9,12 +9,12 @@ mod config;
 mod copy;
 pub(crate) mod demo;
 mod drill;
+mod etcdctl_compat;
 mod help;
 mod init;
 mod inspect;
 mod key;
 mod keygen;
-mod like_etcdctl;
 mod man;
 mod node;
 mod objects;
@@ -39,8 +39,8 @@ use etcdr_schemas::ExitCode;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::help::Detail;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, environment, help as shape, times};
 
 pub(crate) use suggestions::suggest;
@@ -142,7 +142,7 @@ pub(crate) fn grammar(detail: Detail) -> clap::Command {
 /// accepted.
 pub(crate) fn typed(detail: Detail) -> Result<ArgMatches, clap::Error> {
     let grammar = grammar(detail);
-    let args = like_etcdctl::translate(&grammar, std::env::args_os().collect());
+    let args = etcdctl_compat::translate(&grammar, std::env::args_os().collect());
     grammar.try_get_matches_from(args)
 }
 

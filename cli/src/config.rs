@@ -12,8 +12,8 @@ use etcdr_schemas::{ExitCode, Subcommand, message, secrets};
 
 use crate::document::{Document, DocumentError};
 use crate::exit::CliError;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, output};
 
 /// The name of the configuration file in the default locations.

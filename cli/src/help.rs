@@ -7,7 +7,7 @@
 use clap::builder::{PossibleValue, StyledStr};
 use clap::{Arg, ArgAction, ArgGroup, Command, Id};
 
-use crate::prose;
+use crate::text_wrap;
 
 /// The level of detail of the help text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub(crate) fn front(program: Command, list_all: bool) -> Command {
     let command_entry = |name: &str| {
         let command = name.split(' ').try_fold(&program, Command::find_subcommand)?;
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        Some(prose::hanging(&format!("  {name:<14} {about}"), 17) + "\n")
+        Some(text_wrap::hanging(&format!("  {name:<14} {about}"), 17) + "\n")
     };
 
     let mut text = String::new();

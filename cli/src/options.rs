@@ -12,7 +12,7 @@ use etcdr_schemas::units::{Span, UnitError};
 
 use crate::environment;
 use crate::help::GLOBAL;
-use crate::layers::Layers;
+use crate::overrides::Layers;
 
 /// The flags that every command accepts, and the settings resolved from them.
 #[derive(Debug, Clone, Args)]

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use crate::failure::{Failure, Result};
 use crate::options::OutputFormat;
 use crate::table::{self, Column};
-use crate::{details, prose};
+use crate::{details, text_wrap};
 
 /// Prints a command's result to stdout in the given format.
 ///
@@ -140,7 +140,7 @@ fn write_stdout(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -
 /// Prints one escaped line to stderr, wrapped to the terminal width. Write errors are ignored, so
 /// that a closed stderr does not abort the command.
 pub(crate) fn say(text: impl AsRef<str>) {
-    say_exactly(&prose::for_stderr(&escape(text.as_ref())));
+    say_exactly(&text_wrap::for_stderr(&escape(text.as_ref())));
 }
 
 /// Prints a warning or a note to stderr.

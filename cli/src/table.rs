@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use etcdr_schemas::escape;
 use rustix::termios::tcgetwinsize;
 
-use crate::prose;
+use crate::text_wrap;
 
 /// A column's title and drop order. When the table is too wide, the column with the highest drop
 /// order is omitted first. A column with drop order 0 is never omitted.
@@ -77,7 +77,7 @@ pub(crate) fn fitting<const N: usize>(
     let render_cell = |row: &[String; N], index: usize| {
         let text = row.get(index).map(|text| escape(text).into_owned()).unwrap_or_default();
         match wrap_width {
-            Some(width) if index == last => prose::wrapped(&text, width, width).join("\n"),
+            Some(width) if index == last => text_wrap::wrapped(&text, width, width).join("\n"),
             _ => text,
         }
     };

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::leftovers::{dir_entries, other_processes, proc_dir};
+use crate::procfs::{dir_entries, other_processes, proc_dir};
 
 const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
 /// The state of a listening socket in `/proc/net/tcp`.

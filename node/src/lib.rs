@@ -65,11 +65,11 @@ mod watch;
 mod writer;
 
 mod cluster;
+mod detached;
 mod host_process;
-mod lasting;
-mod leftovers;
 mod locate;
 mod process;
+mod procfs;
 
 pub mod error;
 
@@ -77,20 +77,20 @@ pub use client::Client;
 pub use client::{HashKvReply, Status};
 pub use cluster::free_urls;
 pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_peer_url};
+pub use detached::{Holder, LastingMember, LastingStart, MemberStarter, become_member};
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
 pub use host_process::ProcessFilter;
 pub use http::read_v2_root;
-pub use lasting::{Holder, LastingMember, LastingStart, MemberStarter, become_member};
-#[expect(deprecated, reason = "kept for compatibility")]
-pub use leftovers::{ask_to_end, runs};
-pub use leftovers::{databases_in_use, end_processes_in};
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};
 pub use options::ConnectOptions;
 pub use process::OwnProgram;
 pub use process::{ChildStarter, become_child};
 pub use process::{ShellOutput, Surroundings, ToolOutput, shell};
+#[expect(deprecated, reason = "kept for compatibility")]
+pub use procfs::{ask_to_end, runs};
+pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
 pub use tls::{client_config, private_key};
 pub use trust::certificate_expires;

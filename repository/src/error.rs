@@ -13,10 +13,10 @@ use etcdr_schemas::{
     Subcommand, message,
 };
 
-use answer::ErrorResponse;
+use response::ErrorResponse;
 
-pub(crate) mod answer;
 mod fault;
+pub(crate) mod response;
 
 pub(crate) use fault::RequestTimeout;
 pub use fault::StoreFault;
@@ -715,7 +715,7 @@ impl std::fmt::Display for StoreMessage<'_> {
                 combined = format!("{combined}: {text}");
             }
         }
-        f.write_str(&answer::truncate_chars(&hide_in_answer(&combined), MAX_STORE_MESSAGE_CHARS))
+        f.write_str(&response::truncate_chars(&hide_in_answer(&combined), MAX_STORE_MESSAGE_CHARS))
     }
 }
 

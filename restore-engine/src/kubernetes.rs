@@ -9,13 +9,13 @@ use std::fmt;
 
 use etcdr_schemas::report::EncryptionKey;
 
-use knowledge::kubectl_name;
+use key_rules::kubectl_name;
 
 mod checklist;
 mod compare;
 pub mod facts;
+mod key_rules;
 mod kinds;
-mod knowledge;
 mod manifest;
 mod message;
 mod metadata;
@@ -24,9 +24,9 @@ mod value;
 
 pub(crate) use checklist::{ChecklistFacts, checklist};
 pub use compare::{PLAIN_KEYS, compare};
+pub use key_rules::{PREFIXES, is_internal};
+pub(crate) use key_rules::{is_registration, registration_prefixes};
 pub use kinds::{DEFINITIONS, ObjectKind};
-pub use knowledge::{PREFIXES, is_internal};
-pub(crate) use knowledge::{is_registration, registration_prefixes};
 pub use manifest::to_manifest;
 pub use metadata::Metadata;
 pub use selector::{AmbiguousKind, ObjectName, Selector};

@@ -22,14 +22,14 @@ use staging::{InstallOutcome, MemberStage, Staging};
 use targets::{SNAP_DIR, WAL_DIR, examine_targets};
 
 mod build;
-mod normalise;
+mod normalize;
 mod old_member;
-mod prove;
 mod rebuild;
 mod receipt;
 mod staged_dir;
 mod staging;
 mod targets;
+mod verify;
 
 pub use build::SourceBytes;
 #[expect(deprecated, reason = "it remains part of the public API")]
@@ -69,7 +69,7 @@ pub fn is_carried_out(plan: &Plan) -> bool {
         old_member(&target.data_dir, None)
             .is_some_and(|member| member.revision == expected_revision)
     };
-    prove::verify_raft_files(plan, &stages).is_ok()
+    verify::verify_raft_files(plan, &stages).is_ok()
         && plan.targets.iter().all(has_expected_revision)
 }
 
@@ -124,7 +124,7 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
     // built and verified once.
     copy_database(disk, first, others, progress)?;
     write_raft_files(disk, plan, &staging.members)?;
-    prove::verify_raft_files(plan, &staging.members)?;
+    verify::verify_raft_files(plan, &staging.members)?;
 
     // Rename last, so that an error, a kill or a power loss before this point leaves the target
     // unchanged.

@@ -15,13 +15,13 @@ mod apply;
 mod auth;
 mod base;
 mod bcrypt;
-mod halt;
 mod keys;
 mod members;
+mod outcome;
 mod readable;
 mod replay;
+mod small_buckets;
 mod spool;
-mod tables;
 
 pub use agreement::{Agreement, agreement};
 pub use base::{Base, Condition, is_unusable_database, newest_revision_on_any_page};

@@ -1,7 +1,7 @@
 //! Switches that make the test S3 server misbehave like real storage backends.
 //!
 //! The server can return real error responses, ignore write conditions, require or reject
-//! checksums, stop responding, and inject [silent faults](crate::lies).
+//! checksums, stop responding, and inject [silent faults](crate::silent_faults).
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -13,7 +13,7 @@ use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method, Response, StatusCode};
 use s3s::Body;
 
-use crate::lies::Lies;
+use crate::silent_faults::Lies;
 
 /// A rule that rejects matching requests with an error response of a real storage backend.
 #[derive(Debug, Clone)]

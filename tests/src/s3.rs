@@ -26,8 +26,8 @@ use tokio::sync::{Mutex, oneshot};
 use tokio_rustls::TlsAcceptor;
 
 use crate::certs::Pair;
-use crate::lies::Lie;
 use crate::quirks::{Quirks, error_as_success, no_such_key};
+use crate::silent_faults::Lie;
 
 /// The name of the server's only bucket.
 pub const BUCKET: &str = "backups";

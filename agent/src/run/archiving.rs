@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use super::{SharedState, capturing};
 use crate::event::{ArchiveSeen, Event, MemberSeen};
 
-mod turns;
+mod election;
 
-use turns::WriterElection;
+use election::WriterElection;
 
 /// Archives changes until the agent stops or continuous backup is disabled.
 pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {

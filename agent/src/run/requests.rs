@@ -7,7 +7,7 @@ use etcdr_schemas::Notice;
 use etcdr_schemas::report::Verdict;
 use tokio::task::JoinSet;
 
-use super::{SharedState, ShutdownPhase, capturing, monitor, pauses, round};
+use super::{SharedState, ShutdownPhase, capturing, defragmenting, monitor, pauses};
 use crate::command::Command;
 use crate::event::Event;
 
@@ -69,7 +69,7 @@ async fn execute(shared: &Arc<SharedState>, command: Command) {
             drop(reply.send(changed));
         }
         Command::Defragment { force, reply } => {
-            drop(reply.send(round::run_on_demand(shared, force).await));
+            drop(reply.send(defragmenting::run_on_demand(shared, force).await));
         }
         // The main loop handles reloads itself.
         Command::Reload => {}

@@ -24,7 +24,7 @@ use etcdr_schemas::{
 };
 use tokio::time::sleep;
 
-use super::keep::other_client_urls;
+use super::monitoring::other_client_urls;
 use super::{NextAction, SupervisorLoop, create_data_dir};
 use crate::Error;
 

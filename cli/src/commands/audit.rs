@@ -22,14 +22,14 @@ use etcdr_schemas::{ClusterName, ExitCode, Progress};
 use super::verify::LevelArg;
 use crate::failure::Result;
 use crate::files::{self, Files};
-use crate::layers::Layers;
 use crate::options::{Global, duration};
+use crate::overrides::Layers;
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::signals::WIND_UP;
 use crate::{context, output, progress, replicas};
 
-mod show;
-mod sizes;
+mod render;
+mod value_parsers;
 
 /// Check the integrity of all backups of a cluster
 ///
@@ -64,15 +64,15 @@ pub(super) struct Args {
     order: Option<OrderArg>,
 
     /// Check only a random sample, such as 10% or 5 [default: all]
-    #[arg(long, value_name = "PART", value_parser = sizes::parse_sample)]
+    #[arg(long, value_name = "PART", value_parser = value_parsers::parse_sample)]
     sample: Option<AuditSample>,
 
     /// Repeat the sample of an earlier audit, using the seed from its report
-    #[arg(long, value_name = "HEX", value_parser = sizes::parse_seed)]
+    #[arg(long, value_name = "HEX", value_parser = value_parsers::parse_seed)]
     seed: Option<u64>,
 
     /// Maximum amount of data to read, such as 50GiB. Continue later with --resume
-    #[arg(long, value_name = "SIZE", value_parser = sizes::parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = value_parsers::parse_size)]
     max_bytes: Option<u64>,
 
     /// Start no more checks after this long, such as 2h. Continue later with --resume
@@ -146,7 +146,7 @@ impl Args {
             let (report, key) = audit::last(&repository, &files::cluster(global).await?).await?;
             output::say(format!("{key}:"));
             let code = exit_code::of_audit(&report, false);
-            output::print(global.output, report, show::render_report)?;
+            output::print(global.output, report, render::render_report)?;
             return Ok(code);
         }
 
@@ -187,7 +187,7 @@ impl Args {
             output::say(advice.to_string());
         }
 
-        output::print(global.output, report, show::render_report)?;
+        output::print(global.output, report, render::render_report)?;
         Ok(code)
     }
 
@@ -223,7 +223,7 @@ impl Args {
                             last.audit
                         ));
                     }
-                    show::print_findings(&last);
+                    render::print_findings(&last);
                     audits.push(last);
                     continue;
                 }
@@ -253,7 +253,7 @@ impl Args {
         }
 
         let code = exit_code::of_audits(&codes, !findings.is_empty());
-        output::print(global.output, AuditSet { audits, findings }, show::render_reports)?;
+        output::print(global.output, AuditSet { audits, findings }, render::render_reports)?;
         Ok(code)
     }
 
@@ -369,7 +369,7 @@ impl Auditor<'_> {
                 report.audit, report.started_at
             ));
         }
-        show::print_findings(&report);
+        render::print_findings(&report);
         if let Some(key) = key.filter(|_| !self.quiet) {
             output::say(format!("report: {key}"));
         }

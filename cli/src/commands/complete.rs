@@ -12,8 +12,8 @@ use etcdr_schemas::ExitCode;
 use super::grammar;
 use crate::failure::Result;
 use crate::help::Detail;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{name_cache, output, times};
 
 #[derive(Debug, clap::Args)]

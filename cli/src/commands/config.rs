@@ -10,9 +10,9 @@ use etcdr_schemas::{ExitCode, NoticeKind};
 use crate::config;
 use crate::context;
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::Global;
-use crate::{output, prose};
+use crate::overrides::Layers;
+use crate::{output, text_wrap};
 
 /// The subcommands of `etcdr config`.
 #[derive(Debug, clap::Subcommand)]
@@ -128,7 +128,7 @@ fn render_text(report: &ConfigCheckReport) -> String {
     for check in &report.checks {
         if let Some(advice) = &check.next {
             let line = format!("{}: {advice}", check.name);
-            text = format!("{text}\n{}", prose::hanging(&line, 2));
+            text = format!("{text}\n{}", text_wrap::hanging(&line, 2));
         }
     }
     text

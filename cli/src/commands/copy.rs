@@ -17,8 +17,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, NoticeLevel, Snapshot
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::files::Files;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::shard::{ClusterFlags, Outcomes};
 use crate::short_ids::ShortIds;
 use crate::{context, output, progress, resolve, times};

@@ -18,15 +18,15 @@ use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, TargetVersion};
 
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global, duration};
+use crate::overrides::Layers;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::{child, context, exit, output, progress};
 
-mod all;
+mod all_clusters;
+mod render;
 mod reports;
-mod show;
 
 /// Test a backup by restoring it into a temporary etcd
 ///
@@ -262,7 +262,7 @@ impl Args {
             return self.report.show_last(global).await;
         }
         if self.clusters.all_clusters {
-            return all::run(&self, global, &stop).await;
+            return all_clusters::run(&self, global, &stop).await;
         }
 
         let mut request = self.build_request(global);
@@ -420,7 +420,7 @@ async fn inject_defects(
 
     let ok = results.iter().all(|defect| defect.outcome != DefectOutcome::Missed);
     let report = DrillDefects { defects: results, ok };
-    output::print(global.output, report, show::render_defects)?;
+    output::print(global.output, report, render::render_defects)?;
     Ok(if ok { ExitCode::Done } else { ExitCode::Failed })
 }
 
@@ -428,10 +428,10 @@ async fn inject_defects(
 fn print_result(global: &Global, drilled: Drilled) -> Result<ExitCode> {
     output::notices(&drilled.notices(), false);
     let Drilled { report, code, next, kept, .. } = drilled;
-    output::print(global.output, report, show::render_report)?;
+    output::print(global.output, report, render::render_report)?;
     if let Some(next) = next {
         output::say(format!(" next: {}", exit::capital(&next)));
     }
-    kept.iter().for_each(|sandbox| show::print_sandbox_instructions(sandbox));
+    kept.iter().for_each(|sandbox| render::print_sandbox_instructions(sandbox));
     Ok(code)
 }

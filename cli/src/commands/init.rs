@@ -12,8 +12,8 @@ use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Context as _, Result};
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, output};
 
 /// The warning for a storage backend that does not support conditional writes.

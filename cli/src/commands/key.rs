@@ -9,8 +9,8 @@ use etcdr_schemas::report::{KeyListReport, KeyTestReport};
 
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::short_ids::ShortIds;
 use crate::{context, output};
 

@@ -15,8 +15,8 @@ use etcdr_schemas::units::{Size, Span};
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::short_ids::ShortIds;
 use crate::{context, output};
 

@@ -18,8 +18,8 @@ use futures_util::FutureExt as _;
 use super::agent::machine_name;
 use super::comparison;
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::{context, environment, output, scratch};
 

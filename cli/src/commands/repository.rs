@@ -13,8 +13,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, SnapshotId, Subcomma
 
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, output};
 
 /// What can be done with the repository itself.

@@ -2,7 +2,7 @@
 
 mod command;
 mod content;
-pub(super) mod like_etcdutl;
+pub(super) mod etcdutl_compat;
 mod render;
 mod replay;
 mod targets;

@@ -14,10 +14,10 @@ use clap::Subcommand;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::ExitCode;
 
-use super::restore::like_etcdutl;
+use super::restore::etcdutl_compat;
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 
 pub(super) use import::import_file;
 pub(super) use save::{StoringFlags, save_once};
@@ -30,7 +30,7 @@ pub(super) enum Command {
     Export(export::Args),
     Get(get::Args),
     Status(status::Args),
-    Restore(like_etcdutl::Args),
+    Restore(etcdutl_compat::Args),
     Import(import::Args),
     Hold(hold::Args),
     Delete(delete::Args),

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use crate::failure::Result;
 use crate::options::{Global, OutputFormat};
-use crate::{output, prose, table};
+use crate::{output, table, text_wrap};
 
 mod brief;
 mod clusters;
@@ -179,7 +179,7 @@ fn render_full(report: &StatusReport) -> String {
             [] => "NONE: snapshots are not encrypted".to_owned(),
             list => list.join(", "),
         };
-        lines.push(prose::hanging(&format!("encrypted to         {list}"), VALUE_COLUMN));
+        lines.push(text_wrap::hanging(&format!("encrypted to         {list}"), VALUE_COLUMN));
     }
     if let Some(id) = report.cluster_id {
         lines.push(format!("etcd cluster         {id}"));
@@ -193,7 +193,7 @@ fn render_full(report: &StatusReport) -> String {
         [] => "yes".to_owned(),
         reasons => format!("NO: {}", reasons.join("; ")),
     };
-    lines.push(prose::hanging(&format!("ready to save        {ready}"), VALUE_COLUMN));
+    lines.push(text_wrap::hanging(&format!("ready to save        {ready}"), VALUE_COLUMN));
     if let Some(quorum) = &report.quorum {
         let text =
             quorum.responding().filter(|_| quorum.held).unwrap_or_else(|| quorum.to_string());
@@ -218,8 +218,8 @@ fn render_full(report: &StatusReport) -> String {
 
     lines.push(String::new());
     for warning in brief::other_warnings(report, &health) {
-        lines.push(prose::labelled(&brief::warning_line(warning)));
-        lines.push(prose::labelled(&format!("  next: {}", warning.next)));
+        lines.push(text_wrap::labelled(&brief::warning_line(warning)));
+        lines.push(text_wrap::labelled(&format!("  next: {}", warning.next)));
     }
     lines.extend(brief::verdict_lines(&health, report));
     lines.join("\n")
@@ -243,7 +243,7 @@ fn storage_lines(report: &StatusReport) -> Vec<String> {
 
 /// Renders the first line of the status: the data that would be lost if etcd failed now.
 fn data_loss_line(health: &Health) -> String {
-    prose::hanging(&format!("potential data loss  {}", health.loss), VALUE_COLUMN)
+    text_wrap::hanging(&format!("potential data loss  {}", health.loss), VALUE_COLUMN)
 }
 
 /// Renders the state of the change archive.
@@ -260,7 +260,7 @@ fn archive_line(stream: &StreamStatus, now: DateTime<Utc>) -> String {
             format!("active, {} behind", span(lag_seconds))
         }
     };
-    prose::hanging(&format!("change archive       {text}"), VALUE_COLUMN)
+    text_wrap::hanging(&format!("change archive       {text}"), VALUE_COLUMN)
 }
 
 /// Renders the latest verification, consistency check and drill, and the quota usage.
@@ -273,7 +273,7 @@ fn check_lines(report: &StatusReport) -> Vec<String> {
             .map_or("passed".into(), |cause| format!("DAMAGED: {cause}"));
         let when = relative(verification.at, report.at);
         let line = format!("last verification    {result}, level {}, {when}", verification.level);
-        lines.push(prose::hanging(&line, VALUE_COLUMN));
+        lines.push(text_wrap::hanging(&line, VALUE_COLUMN));
     }
     if let Some(time) = report.compared_at {
         let when = relative(time, report.at);
@@ -281,7 +281,7 @@ fn check_lines(report: &StatusReport) -> Vec<String> {
     }
     if let Some(drills) = &report.drills {
         let line = format!("restore drills       {}", proven(drills, report.at));
-        lines.push(prose::hanging(&line, VALUE_COLUMN));
+        lines.push(text_wrap::hanging(&line, VALUE_COLUMN));
     }
     lines.extend(quota_line(report));
     lines
@@ -301,7 +301,7 @@ fn quota_line(report: &StatusReport) -> Option<String> {
             format!("full in {}", span(seconds_left))
         })
     };
-    Some(prose::hanging(
+    Some(text_wrap::hanging(
         &format!("quota                {}{state}", usage.unwrap_or_default()),
         VALUE_COLUMN,
     ))

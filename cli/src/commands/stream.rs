@@ -9,10 +9,10 @@ use etcdr_schemas::report::{StreamPart, StreamReport};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::resolve::finder;
-use crate::{context, output, prose};
+use crate::{context, output, text_wrap};
 
 mod fold;
 pub(super) mod history;
@@ -102,7 +102,7 @@ pub(in crate::commands) const EMPTY_ARCHIVE_MESSAGE: &str = "The change archive 
 pub(in crate::commands) fn archive_end_note() -> String {
     let text = "The archive advances only when etcd's data changes. To see whether it is up to \
         date, run `etcdr status`.";
-    prose::hanging(text, 0)
+    text_wrap::hanging(text, 0)
 }
 
 fn render_text(report: &StreamReport) -> String {

@@ -16,7 +16,7 @@ use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{Lookup, MomentFlags};
-use crate::{details, files, output, prose, replicas, scratch};
+use crate::{details, files, output, replicas, scratch, text_wrap};
 
 mod contents;
 mod stream;
@@ -344,7 +344,7 @@ fn render_text(report: &VerifyReport, first_level: Level) -> String {
     let revision =
         report.revision.map_or_else(String::new, |revision| format!(", revision {revision}"));
     let line = format!("{} is {verdict} at level {}{revision}", report.subject, report.level);
-    lines.push(prose::hanging(&line, 2));
+    lines.push(text_wrap::hanging(&line, 2));
 
     if report.ok && report.level == Level::Structure {
         lines.push("Use --level semantic to also check revisions, leases and users.".to_owned());

@@ -34,12 +34,12 @@ use crate::setup::trust::memory::Memory;
 use crate::snapshots::replicas::SecondarySnapshots;
 use baseline::PreparedAudit;
 use checkpoints::Checkpoints;
-use walk::Verifier;
+use verifier::Verifier;
 
 pub use checkpoints::Destination;
 pub use choose::{Budget, Selection};
 pub use files::run_on_files;
-pub use timeline::Limits;
+pub use sequence::Limits;
 
 mod baseline;
 mod checkpoints;
@@ -50,11 +50,11 @@ mod findings;
 mod history;
 pub mod kinds;
 mod manifest_facts;
-mod readers;
+mod recipients;
 mod reuse;
 mod secondaries;
-mod timeline;
-mod walk;
+mod sequence;
+mod verifier;
 
 /// The parameters of an audit.
 #[derive(Debug)]

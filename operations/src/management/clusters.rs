@@ -21,11 +21,11 @@ use crate::management::data_loss::{Backups, potential_data_loss};
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
-mod proofs;
+mod check_results;
 mod read;
 mod secondaries;
 
-pub use proofs::mark_files;
+pub use check_results::mark_files;
 pub use secondaries::add_secondaries;
 
 /// The maximum number of repositories that are read concurrently.

@@ -30,17 +30,17 @@ pub mod defects;
 mod disasters;
 mod estimate;
 mod expected;
-mod file;
+mod external;
+mod injection;
 mod member_loss;
-mod moment;
 pub mod names;
 pub mod open;
 mod outcome;
-mod plant;
-mod rehearsal;
+mod point_in_time;
 pub mod request;
-mod restored;
+mod restoration;
 mod reuse;
+mod runner;
 mod sandbox;
 mod scenario;
 mod steps;
@@ -104,7 +104,7 @@ pub async fn run(
     let mut files = None;
     let mut request = request.clone();
     if settings.config.repository.has_files() {
-        file::check_request(&request).map_err(not_started)?;
+        external::check_request(&request).map_err(not_started)?;
         let listed = files
             .insert(FileRepository::open(settings, (caller.clock)()).await.map_err(not_started)?);
         request.cluster = listed.cluster(&request.cluster).await.map_err(not_started)?;

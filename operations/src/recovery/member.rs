@@ -19,14 +19,14 @@
 pub mod aside;
 pub mod etcd_settings;
 pub mod examine;
-mod hindrance;
 pub mod join;
 pub mod moment;
 pub mod record;
 pub mod recover;
+mod startup_blocker;
 pub mod survivor;
 
 pub use etcd_settings::{EtcdSettings, Formation};
 pub use examine::{Condition, Examination};
-pub use hindrance::hindrance;
 pub use record::{MemberRecord, NodeFolder, Order};
+pub use startup_blocker::hindrance;

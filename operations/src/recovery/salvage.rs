@@ -18,12 +18,12 @@ use tokio::task::spawn_blocking;
 pub use crate::Error;
 use crate::snapshots::resolve::Resolver;
 use backups::Backups;
-use choice::BaseSelection;
+use base_selection::BaseSelection;
 use member_dir::MemberDir;
 
 mod advice;
 pub(crate) mod backups;
-pub(crate) mod choice;
+pub(crate) mod base_selection;
 pub(crate) mod member_dir;
 pub(crate) mod notices;
 

@@ -28,9 +28,9 @@ use tokio::task::spawn_blocking;
 pub use crate::Error;
 use crate::snapshots::anomalies::{self, Anomaly};
 
-pub use remembered::{found_good, remember};
+pub use local_results::{found_good, remember};
 
-mod remembered;
+mod local_results;
 
 /// The maximum number of threads that check a database. More threads would be limited by memory
 /// bandwidth.

@@ -8,7 +8,7 @@ use StoreFault::*;
 
 use etcdr_schemas::{Message, Subcommand, message};
 
-use super::answer::ErrorResponse;
+use super::response::ErrorResponse;
 
 /// The cause of a storage backend error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

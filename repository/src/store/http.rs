@@ -27,7 +27,7 @@ use object_store::{
 };
 
 use super::retry::Patience;
-use crate::error::answer::ErrorResponse;
+use crate::error::response::ErrorResponse;
 use crate::error::{RequestTimeout, StoreFault};
 
 /// The largest request body for which the short response timeout still applies.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{CheckStep, EncryptionKey, KubernetesFacts};
 
-use super::knowledge::{self, COMPACT_REV_KEY, Treatment};
+use super::key_rules::{self, COMPACT_REV_KEY, Treatment};
 use super::value::has_service;
 use super::{Encoding, encoding, without_chance};
 
@@ -24,7 +24,7 @@ pub(crate) struct ChecklistFacts {
 impl ChecklistFacts {
     /// Counts one live key and its value.
     pub(crate) fn add_key(&mut self, key: &[u8], value: &[u8]) {
-        let name = match knowledge::treatment(key) {
+        let name = match key_rules::treatment(key) {
             Some(Treatment::Count(name)) => Some(name),
             Some(Treatment::CountAggregated(name)) => has_service(value).then_some(name),
             Some(Treatment::Exclude) | None => None,

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::ObjectKey;
-use super::knowledge::stored_name;
+use super::key_rules::stored_name;
 use super::metadata::{MAX_OBJECT_BYTES, first_ones};
 
 /// The key prefix of CustomResourceDefinitions, relative to the API server's prefix.

@@ -16,9 +16,9 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{Hidden, Progress, Sha256Digest};
 
-use super::normalise::{self, DatabaseChanges};
-use super::prove::{self, Verification};
+use super::normalize::{self, DatabaseChanges};
 use super::rebuild::{self, Prescan, RebuildOutcome};
+use super::verify::{self, Verification};
 use crate::check::Outline;
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
@@ -75,7 +75,7 @@ pub(super) fn copy_and_patch(
     };
 
     let mut changes = patch_metadata(plan, db_path, progress)?;
-    let mut verification = prove::verify_database(&file, db_path, None, progress)?;
+    let mut verification = verify::verify_database(&file, db_path, None, progress)?;
 
     let dangling = rebuild::missing_leases_report(&verification.dangling);
     if let Some(dangling) = &dangling {
@@ -85,7 +85,7 @@ pub(super) fn copy_and_patch(
         patch::apply(db_path, &Patch { insert, ..Patch::default() })?;
         changes.push(describe_lease_repair(dangling));
         // Verify again, because the patch wrote new pages.
-        verification = prove::verify_database(&file, db_path, None, progress)?;
+        verification = verify::verify_database(&file, db_path, None, progress)?;
     }
 
     require_no_missing_leases(&verification, db_path)?;
@@ -127,7 +127,7 @@ pub(super) fn rebuild_database(
     // Remove the staged source now, because the other members' copies need its disk space.
     disk.remove_file(scratch_path)?;
 
-    let verification = prove::verify_database(&file, db_path, Some(outcome.checksum), progress)?;
+    let verification = verify::verify_database(&file, db_path, Some(outcome.checksum), progress)?;
     require_no_missing_leases(&verification, db_path)?;
 
     let bytes = db_path.metadata().map_err(|e| Error::io("access", db_path, e))?.len();
@@ -164,14 +164,14 @@ fn rewrite_and_verify(
 ) -> Result<(NewFile, RebuildOutcome, DatabaseChanges)> {
     let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
     require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
-    let changes = normalise::plan_changes(&db, plan)?;
+    let changes = normalize::plan_changes(&db, plan)?;
     // Finish the prescan before the check starts, because each may use the full memory budget.
     let prescan = Prescan::scan(&db, rebuild)?;
 
     let (check_result, file, rewrite_result) = std::thread::scope(|scope| {
         let check = scope.spawn(|| match outline.structure() {
             Some(_) => Ok(()),
-            None => prove::verify_structure(&db, &Hidden).map(drop),
+            None => verify::verify_structure(&db, &Hidden).map(drop),
         });
         let (out, write) = Pipe::to(file);
         let writer = scope.spawn(write);
@@ -349,10 +349,10 @@ fn patch_metadata(plan: &Plan, path: &Path, progress: &dyn Progress) -> Result<V
     require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
     if db.meta().freelist.is_some() {
         // The patch discards the freelist, so this is the last chance to check it.
-        prove::verify_structure(&db, progress)?;
+        verify::verify_structure(&db, progress)?;
     }
 
-    let changes = normalise::plan_changes(&db, plan)?;
+    let changes = normalize::plan_changes(&db, plan)?;
     drop(db);
     patch::apply(path, &changes.patch)?;
     Ok(changes.descriptions)

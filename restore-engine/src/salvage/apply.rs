@@ -10,11 +10,11 @@ use prost::Message;
 
 use super::auth::{self, CallerAccess, PlainPasswords};
 use super::base::Base;
-use super::halt::{ApplyError, ApplyResult, Verdict};
 use super::keys::{KeyVersion, LiveKeys, RecordLocation};
 use super::members;
+use super::outcome::{ApplyError, ApplyResult, Verdict};
+use super::small_buckets::SmallBuckets;
 use super::spool::Spool;
-use super::tables::SmallBuckets;
 use crate::format::buckets::{ALARM, LEASE};
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::format::request::{Compare, Operation, Proposal, Put, Relation, Request, Target};

@@ -8,9 +8,9 @@ use etcdr_schemas::Sha256Digest;
 use prost::Message;
 
 use super::bcrypt;
-use super::halt::{ApplyError, ApplyResult, Verdict};
 use super::keys::LiveKeys;
-use super::tables::SmallBuckets;
+use super::outcome::{ApplyError, ApplyResult, Verdict};
+use super::small_buckets::SmallBuckets;
 use crate::format::buckets::auth::{ENABLED, REVISION};
 use crate::format::buckets::{AUTH, AUTH_ROLES, AUTH_USERS};
 use crate::format::request::{AuthChange, Caller, KeyRange, Operation, Password};

@@ -6,8 +6,8 @@
 use etcdr_schemas::{EtcdVersion, MemberId};
 use serde_json::{Map, Value};
 
-use super::halt::{ApplyError, ApplyResult};
-use super::tables::SmallBuckets;
+use super::outcome::{ApplyError, ApplyResult};
+use super::small_buckets::SmallBuckets;
 use crate::format::buckets::cluster::VERSION;
 use crate::format::buckets::{CLUSTER, MEMBERS, MEMBERS_REMOVED};
 use crate::format::request::ClusterChange;

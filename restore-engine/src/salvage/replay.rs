@@ -11,10 +11,10 @@ use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256
 use super::apply::{Applier, ReplayState, has_both_alarms};
 use super::auth::PlainPasswords;
 use super::base::Base;
-use super::halt::{ApplyError, ApplyResult};
 use super::keys::{LiveKeys, NeededKeys, RecordLocation};
+use super::outcome::{ApplyError, ApplyResult};
+use super::small_buckets::SmallBuckets;
 use super::spool::Spool;
-use super::tables::SmallBuckets;
 use crate::disk::pipe::Pipe;
 use crate::format::bolt::Db;
 use crate::format::facts::facts_and_key_bucket;

@@ -8,7 +8,7 @@ use etcdr_schemas::{Revision, Sha256Digest, SnapshotId};
 use etcdr_tests::backup::files_under;
 use serde_json::{Value, json};
 
-use crate::world::{Host, RepositoryVariant, edit_json, read_json};
+use crate::scenario::{Host, RepositoryVariant, edit_json, read_json};
 
 /// The object or group of objects that an attack modifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use etcdr_tests::versions;
 use serde_json::Value;
 
 use crate::assert_matches_table;
-use crate::world::copy_tree;
+use crate::scenario::copy_tree;
 
 /// The commands that write to a repository or read snapshot data. `{held}` stands for a snapshot
 /// with a hold, `{free}` for one without, and `{new}` for a path that does not exist.

@@ -7,11 +7,11 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::print_stderr, reason = "a test, helpers too")]
 
 mod attack;
+mod commands;
 mod kills;
-mod living_agent;
 mod lying_store;
-mod verbs;
-mod world;
+mod running_agent;
+mod scenario;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -20,8 +20,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use attack::{Action, Target, apply_attack};
-use verbs::{Baseline, Outcome, TestedCommand};
-use world::{HostProfile, Scenario};
+use commands::{Baseline, Outcome, TestedCommand};
+use scenario::{HostProfile, Scenario};
 
 /// The name of each outcome table, and the kind of host that it describes.
 const TABLES: [(&str, HostProfile); 3] = [

@@ -4,14 +4,14 @@
 //! lines, the links and paths in documents, and references to the development environment. Each
 //! rule is a function from text to findings, and each test also shows that its rule can fail.
 
-mod circles;
+mod cycles;
 mod dependencies;
 mod documents;
-mod licences;
+mod length_limits;
+mod licenses;
 mod paths;
 mod phrases;
 mod scripts;
-mod shape;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -428,7 +428,7 @@ fn sibling_modules_have_no_dependency_cycles() {
             (!relative_path.starts_with("bin/") && !relative_path.starts_with("pb/"))
                 .then_some((relative_path, text))
         });
-        assert_no_findings(circles::module_cycle_findings(&name, &sources.collect::<Vec<_>>()));
+        assert_no_findings(cycles::module_cycle_findings(&name, &sources.collect::<Vec<_>>()));
     }
 }
 
@@ -437,7 +437,7 @@ fn methods_of_a_type_have_no_call_cycles_across_files() {
     let findings: Vec<_> = [&LIBRARY_SOURCE_DIRS[..], &["cli/src"]]
         .concat()
         .iter()
-        .flat_map(|dir| circles::method_cycle_findings(&read_files(dir, ".rs")))
+        .flat_map(|dir| cycles::method_cycle_findings(&read_files(dir, ".rs")))
         .collect();
     assert_no_findings(findings);
 }

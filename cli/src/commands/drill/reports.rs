@@ -10,11 +10,11 @@ use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
 use etcdr_schemas::{ClusterName, ExitCode, HasNotices as _, NoticeKind, Subcommand, message};
 
-use super::show;
+use super::render;
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::short_ids::ShortIds;
 use crate::{context, files, junit, output};
 
@@ -106,7 +106,7 @@ impl ReportFlags {
 
         self.write_files(global, &newest).await?;
         let code = exit_code::of_drill(newest.verdict);
-        output::print(global.output, newest, show::render_report)?;
+        output::print(global.output, newest, render::render_report)?;
         Ok(code)
     }
 }

@@ -7,8 +7,8 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::KeyChangeReport;
 
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, output};
 
 /// Who, and who vouches for it.

@@ -12,8 +12,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, Subcommand, message}
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::shard::ClusterFlags;
 use crate::short_ids::ShortIds;
 use crate::{context, output, progress};

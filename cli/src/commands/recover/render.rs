@@ -5,7 +5,7 @@ use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 
 use crate::commands::comparison;
-use crate::{output, prose};
+use crate::{output, text_wrap};
 
 /// Prints a progress event on stderr.
 pub(super) fn print_event(event: Event<'_>) {
@@ -24,7 +24,7 @@ pub(super) fn print_event(event: Event<'_>) {
 /// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
 pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> String {
     let verdict = describe_situation(situation);
-    let mut lines = vec![prose::hanging(&format!("Host {}: {verdict}", report.host), 2)];
+    let mut lines = vec![text_wrap::hanging(&format!("Host {}: {verdict}", report.host), 2)];
     lines.extend(report.found.iter().map(|finding| list_item(finding)));
 
     // Skip the data directory itself, which is already listed among the findings.
@@ -47,7 +47,7 @@ pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> St
 
     lines.extend(report.comparison.iter().flat_map(comparison::render));
     for (step, number) in report.plan.iter().zip(1..) {
-        lines.push(prose::hanging(&format!("{number}. {step}"), 3));
+        lines.push(text_wrap::hanging(&format!("{number}. {step}"), 3));
     }
 
     lines.push(String::new());
@@ -117,7 +117,7 @@ pub(super) fn render_result(report: &RecoverReport, undo_command: Option<&str>) 
 
 /// Formats `text` as an indented list item.
 fn list_item(text: &str) -> String {
-    prose::hanging(&format!("  {text}"), 4)
+    text_wrap::hanging(&format!("  {text}"), 4)
 }
 
 /// Renders the instructions for each host. Commands are never wrapped, so that they can be copied.
@@ -125,7 +125,7 @@ fn render_instructions(instructions: &[RecoverInstruction]) -> Vec<String> {
     let mut lines = Vec::new();
     for RecoverInstruction { host, why, commands } in instructions {
         let host_label = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
-        lines.push(prose::hanging(&format!("{host_label}{why}"), 0));
+        lines.push(text_wrap::hanging(&format!("{host_label}{why}"), 0));
         if !commands.is_empty() {
             lines.push(format!("  {}", commands.join(" &&\n  ")));
         }

@@ -11,7 +11,7 @@ use etcdr_schemas::report::{
 };
 
 use crate::commands::comparison;
-use crate::{context, details, output, prose, table};
+use crate::{context, details, output, table, text_wrap};
 
 /// Renders the plan that `--dry-run` prints. `replaces` is `true` with `--replace`.
 pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
@@ -29,7 +29,7 @@ pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
     if details::are_shown() {
         lines.push("steps".to_owned());
         for (index, step) in plan.steps.iter().enumerate() {
-            lines.push(prose::hanging(&format!("  {}. {step}", index + 1), 5));
+            lines.push(text_wrap::hanging(&format!("  {}. {step}", index + 1), 5));
         }
     }
 
@@ -81,7 +81,7 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     let is_simple_restore = plan.members.len() == 1 && plan.checklist.is_empty();
     let shows_start = is_full_output || is_simple_restore;
     if shows_start {
-        lines.push(prose::hanging(&format!("{} start etcd:", start_prerequisites(plan)), 0));
+        lines.push(text_wrap::hanging(&format!("{} start etcd:", start_prerequisites(plan)), 0));
         lines.extend(receipt.start_commands.iter().map(|command| format!("  {command}")));
         let describe = |placeholder: &Placeholder| {
             format!("  {:<15} {}", placeholder.word, placeholder.meaning)
@@ -141,7 +141,7 @@ fn next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
     };
 
     let first_data_dir = plan.members.iter().find_map(|member| member.data_dir.as_deref());
-    prose::labelled(&format!(
+    text_wrap::labelled(&format!(
         "next: {step}. All steps, notes and commands are in {}.etcdr-receipt.txt",
         first_data_dir.unwrap_or_default()
     ))
@@ -182,7 +182,7 @@ fn render_checklist(steps: &[CheckStep]) -> Vec<String> {
     }
     for (number, step) in (1..).zip(steps) {
         lines.push(format!("  {number}. {}", step.title));
-        lines.push(prose::hanging(&format!("     {}", step.why), 5));
+        lines.push(text_wrap::hanging(&format!("     {}", step.why), 5));
         lines.extend(step.commands.iter().map(|command| format!("       {command}")));
     }
     lines
@@ -214,7 +214,7 @@ fn render_cluster_details(plan: &RestorePlan) -> Vec<String> {
 
 /// Formats a line of a plan or receipt, with the value aligned after its label.
 fn labeled_line(label: &str, value: &str) -> String {
-    prose::hanging(&format!("{label:<14}{value}"), 14)
+    text_wrap::hanging(&format!("{label:<14}{value}"), 14)
 }
 
 fn render_member(member: &PlannedMember) -> String {

@@ -11,8 +11,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 use crate::commands::prune::action_label;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, output, resolve};
 
 /// Delete specific snapshots

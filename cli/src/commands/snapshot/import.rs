@@ -14,8 +14,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 use super::save::{StoringFlags, add_key_notices, report_saved};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::{context, progress, times};
 
 /// Import a snapshot file or a copy of member/snap/db

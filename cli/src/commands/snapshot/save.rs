@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use crate::commands::status::AgentFiles;
 use crate::exit::CliError;
 use crate::failure::{Context as _, Failure, Result};
-use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global};
+use crate::overrides::Layers;
 use crate::{context, output, progress};
 
 /// Take a snapshot of a running cluster

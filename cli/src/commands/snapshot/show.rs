@@ -12,7 +12,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::{Lookup, MomentFlags};
-use crate::{context, output, prose, resolve};
+use crate::{context, output, resolve, text_wrap};
 
 /// Show the details of a snapshot
 #[derive(Debug, clap::Args)]
@@ -54,7 +54,7 @@ fn render_text(report: &SnapshotReport) -> String {
     let mut text = String::new();
     let mut add_row = |name: &str, value: String| {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{}", prose::hanging(&format!("{name:<18}{value}"), 18));
+        let _ = writeln!(text, "{}", text_wrap::hanging(&format!("{name:<18}{value}"), 18));
     };
 
     add_row("ID", manifest.id.to_string());

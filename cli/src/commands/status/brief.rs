@@ -9,7 +9,7 @@ use etcdr_schemas::report::{
 use super::{
     VALUE_COLUMN, archive_line, data_loss_line, describe_latest_snapshot, quota_line, without_agent,
 };
-use crate::prose;
+use crate::text_wrap;
 
 /// The height of a standard terminal, minus the prompt lines before and after the output.
 const MAX_LINES: usize = 22;
@@ -54,7 +54,7 @@ fn summary_lines(report: &StatusReport, health: &Health) -> Vec<String> {
 
     let members = report.members.iter().map(describe_member).collect::<Vec<_>>().join(", ");
     if !members.is_empty() {
-        lines.push(prose::hanging(&format!("members              {members}"), VALUE_COLUMN));
+        lines.push(text_wrap::hanging(&format!("members              {members}"), VALUE_COLUMN));
     }
 
     lines.extend(quota_line(report).filter(|_| report.refuses_writes()));
@@ -99,14 +99,14 @@ pub(super) fn verdict_lines(health: &Health, report: &StatusReport) -> Vec<Strin
         HealthLevel::Urgent | HealthLevel::Lost => "URGENT",
     };
 
-    let mut lines = vec![prose::labelled(&format!("{label}: {text}"))];
+    let mut lines = vec![text_wrap::labelled(&format!("{label}: {text}"))];
     if !next.is_empty() {
-        lines.push(prose::labelled(&format!("  next: {next}")));
+        lines.push(text_wrap::labelled(&format!("  next: {next}")));
     }
     if *level == HealthLevel::Lost || health.state == HealthState::WentBack {
         let hint =
             without_agent::decryption_key_hint(report.recipients.as_deref().unwrap_or_default());
-        lines.extend(hint.map(|hint| prose::labelled(&format!("  key: {hint}"))));
+        lines.extend(hint.map(|hint| text_wrap::labelled(&format!("  key: {hint}"))));
     }
     lines.push(match command {
         Some(command) => format!("{title}. Start with: {command}"),

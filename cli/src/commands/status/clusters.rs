@@ -12,7 +12,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::Result;
 use crate::options::{Global, duration};
-use crate::{context, output, prose};
+use crate::{context, output, text_wrap};
 
 /// The maximum number of problems that are explained below the table.
 const MAX_EXPLAINED_PROBLEMS: usize = 20;
@@ -139,7 +139,7 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
     lines.push(clusters_summary(report));
 
     let table = (!rows.is_empty()).then(|| output::table(columns, &rows) + "\n");
-    let lines = lines.iter().map(|line| prose::hanging(line, 2));
+    let lines = lines.iter().map(|line| text_wrap::hanging(line, 2));
     table.into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }
 

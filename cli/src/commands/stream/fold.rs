@@ -9,8 +9,8 @@ use etcdr_schemas::ExitCode;
 use crate::commands::snapshot::{StoringFlags, import_file};
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::layers::Layers;
 use crate::options::Global;
+use crate::overrides::Layers;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::scratch;
 

@@ -14,8 +14,8 @@ use crate::commands::agent;
 use crate::commands::snapshot::{StoringFlags, save_once};
 use crate::context;
 use crate::failure::{Failure, Result};
-use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global};
+use crate::overrides::Layers;
 
 /// The minimum interval between log messages about the archive's progress.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(60);

@@ -2,14 +2,14 @@
 //!
 //! A HashKV value depends on both the requested revision and the compact revision, so two hashes
 //! are compared only if both revisions match. A cached hash carries the compact revision that it
-//! was computed with. This module does no I/O; [`super::compare`] requests the hashes.
+//! was computed with. This module does no I/O; [`super::hash_requests`] requests the hashes.
 
 use std::collections::BTreeMap;
 
 use etcdr_schemas::manifest::{Dissent, HashKv, Unasked};
 use etcdr_schemas::{MemberId, Revision};
 
-use super::question::NoAnswer;
+use super::query::NoAnswer;
 
 /// The result of requesting one member's hash.
 #[derive(Debug, Clone)]
@@ -210,7 +210,7 @@ fn most_common_hash(
 
 #[cfg(test)]
 mod tests {
-    use super::super::question::Question;
+    use super::super::query::Question;
     use super::*;
 
     fn response(member: u64, compact_revision: i64, hash: u32) -> Answer {

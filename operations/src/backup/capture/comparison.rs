@@ -10,7 +10,7 @@ use etcdr_schemas::manifest::{
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
 use super::agreement::{self, HashVerdict, MissingHash};
-use super::compare::{self, HashCandidate};
+use super::hash_requests::{self, HashCandidate};
 use super::health::Health;
 use super::policy::{self, AgreementPolicy, ComparisonPlan};
 use super::source::Source;
@@ -109,15 +109,15 @@ pub(crate) async fn compare_members(
         return skipped(quorum.to_string());
     }
 
-    let candidates = compare::hash_candidates(source, health);
+    let candidates = hash_requests::hash_candidates(source, health);
     match method {
         AgreementKind::Full => {
             // If the linearizable read failed, every member should still have the source's
             // revision.
             let revision = status.revision.max(health.revision);
-            let timeout = compare::full_hash_timeout(expected_stall);
+            let timeout = hash_requests::full_hash_timeout(expected_stall);
             let (mut responses, slowest) =
-                compare::query_full_hashes(&candidates, revision, timeout).await;
+                hash_requests::query_full_hashes(&candidates, revision, timeout).await;
             responses.extend(unreachable_responses(health));
 
             let verdict = agreement::weigh(revision, status.member_id, &responses);
@@ -178,7 +178,7 @@ async fn compare_cached_hashes(
         );
     }
 
-    let compact_revision = match compare::query_compact_revision(source).await {
+    let compact_revision = match hash_requests::query_compact_revision(source).await {
         Ok(Some(revision)) => revision,
         Ok(None) => {
             return skipped("the cluster has never been compacted, so there is no cached hash");
@@ -191,7 +191,8 @@ async fn compare_cached_hashes(
     };
 
     let hashes =
-        compare::query_cached_hashes(candidates, compact_revision, empty.computed.as_ref()).await;
+        hash_requests::query_cached_hashes(candidates, compact_revision, empty.computed.as_ref())
+            .await;
     let mut responses = hashes.responses;
     responses.extend(unreachable_responses(health));
 

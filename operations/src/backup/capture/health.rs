@@ -8,7 +8,7 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
 use futures_util::future::join_all;
 
-use super::question::{NoAnswer, PATIENCE, Question, ask};
+use super::query::{NoAnswer, PATIENCE, Question, ask};
 use super::quorum::{self, Read, Voices};
 use super::source::Source;
 use super::v2_store;

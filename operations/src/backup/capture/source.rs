@@ -7,7 +7,7 @@ use etcdr_schemas::MemberId;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::question::{NoAnswer, Question, ask};
+use super::query::{NoAnswer, Question, ask};
 use crate::Error;
 
 /// The time to wait for the remaining endpoints after the first one has connected, so that an

@@ -5,7 +5,7 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{EtcdVersion, Notice, NoticeKind};
 use serde_json::Value;
 
-use super::question::PATIENCE;
+use super::query::PATIENCE;
 use super::source::Source;
 
 /// The last minor version of etcd 3 that can serve the v2 API.

@@ -19,8 +19,10 @@ use futures_util::{StreamExt, stream};
 use super::findings::Findings;
 use super::history::{self, AuditHistory};
 use super::manifest_facts::{self, ClusterFacts};
-use super::walk::{self, AuditQueue};
-use super::{AuditRequest, Error, Limits, choose, compare, kinds, readers, secondaries, timeline};
+use super::verifier::{self, AuditQueue};
+use super::{
+    AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, sequence,
+};
 use crate::archive::{check, survey};
 use crate::setup::trust::memory::Fault;
 use crate::snapshots::verify;
@@ -97,7 +99,7 @@ pub(super) async fn prepare(
             objects: objects.count,
             bytes: objects.bytes,
             pruned: facts.pruned,
-            readers: readers::count_by_recipient(
+            readers: recipients::count_by_recipient(
                 &facts.manifests,
                 &request.recipients,
                 &repository.info().recipients,
@@ -169,7 +171,7 @@ async fn check_metadata(
 
     findings.extend(missing_snapshots(repository, request, &inventory.objects, now).await?);
     let listed = &repository.info().recipients;
-    findings.extend(readers::findings(cluster, &facts.manifests, &request.recipients, listed));
+    findings.extend(recipients::findings(cluster, &facts.manifests, &request.recipients, listed));
     recheck_objects(repository, cluster, &inventory.objects, &mut facts, &mut findings).await?;
 
     // Read the deletion log after the manifests, so that it includes any deletions since the
@@ -194,7 +196,7 @@ async fn check_metadata(
         compare::unlisted_unknown_key_count(&inventory.objects),
     );
 
-    findings.extend(timeline::findings(cluster, &facts.manifests, ledger.as_ref(), now));
+    findings.extend(sequence::findings(cluster, &facts.manifests, ledger.as_ref(), now));
     findings.extend(check_change_archive(repository, request, &inventory.objects, now).await);
 
     let secondary_only =
@@ -202,7 +204,7 @@ async fn check_metadata(
     findings.extend(secondary_only.findings);
     facts.only_in_secondaries = secondary_only.newest;
     if let Some(ledger) = ledger {
-        facts.pruned = timeline::deleted_chains(&facts.manifests, &ledger).count();
+        facts.pruned = sequence::deleted_chains(&facts.manifests, &ledger).count();
         findings.extend(ledger.unusable_pages.into_iter().map(verify::unreadable));
     }
     Ok((inventory.objects, facts, findings))
@@ -372,7 +374,7 @@ impl Baseline {
         let cluster = &self.template.cluster;
         let candidates = self.candidates(&verified, &queue.results, now);
         let with_secondaries = secondaries::with_snapshots(&candidates, &facts.only_in_secondaries);
-        findings.extend(timeline::staleness_findings(
+        findings.extend(sequence::staleness_findings(
             cluster,
             &with_secondaries,
             &self.limits,
@@ -414,7 +416,7 @@ pub(super) fn finish_report(
     let pending = queue.pending.iter().copied().collect();
     let totals = compute_totals(queue);
 
-    let worst = findings.worst_severity().max(walk::worst_severity(&results));
+    let worst = findings.worst_severity().max(verifier::worst_severity(&results));
     let verdict = match worst {
         _ if totals.damaged > 0 => AuditVerdict::Damaged,
         Some(Severity::Damage) => AuditVerdict::Damaged,

@@ -17,8 +17,8 @@ use etcdr_schemas::{Diagnose, ExitCode, Hidden, NoticeKind, Progress};
 use super::checkpoints::Checkpoints;
 use super::findings::Findings;
 use super::history::{self, AuditHistory};
-use super::walk::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
-use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, timeline};
+use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
+use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
 use crate::Clock;
 use crate::snapshots::files::{
     ClusterFiles, Fetcher, FoundFile, FreshnessCheck, MAX_FILES, MAX_OPTIONAL_BYTES, RECENT,
@@ -233,7 +233,7 @@ impl<'a> FileAudit<'a> {
         let candidates = self.candidates(queue, now);
 
         let mut findings = Findings::default();
-        findings.extend(timeline::staleness_findings(
+        findings.extend(sequence::staleness_findings(
             cluster,
             &candidates,
             &self.request.limits,

@@ -12,7 +12,7 @@ use etcdr_schemas::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::proofs::{CheckReader, CheckResults};
+use super::check_results::{CheckReader, CheckResults};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{
     ClusterFiles, Error, Fetcher, FileRepository, FreshnessCheck, MAX_OPTIONAL_BYTES, RECENT,

@@ -12,7 +12,7 @@ use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
 
 use super::ConfigChecker;
 use crate::backup::capture::health::{self, Health};
-use crate::backup::capture::question::{NoAnswer, PATIENCE, Question, ask};
+use crate::backup::capture::query::{NoAnswer, PATIENCE, Question, ask};
 use crate::backup::capture::source::Source;
 use crate::backup::capture::{policy, source};
 

@@ -13,9 +13,9 @@ use etcdr_schemas::report::DrillStage;
 
 use super::abort::{Abort, is_host_failure, summarize_failure};
 use super::defects::Defect;
+use super::injection::{encode_message, insert_record};
 use super::names;
-use super::plant::{encode_message, insert_record};
-use super::rehearsal::{RestoredCluster, ScenarioRunner, database_path};
+use super::runner::{RestoredCluster, ScenarioRunner, database_path};
 
 /// The base timeout for a member to become ready. [`ready_timeout`] adds time for the database
 /// size.

@@ -3,9 +3,9 @@
 //! The read-only checks come first. Short leases can expire during the checks and delete their
 //! keys, so keys are counted at the restored revision.
 
-mod held;
+mod contents;
 mod probes;
-mod works;
+mod workload;
 
 use std::ffi::OsString;
 
@@ -14,7 +14,7 @@ use etcdr_schemas::Diagnose as _;
 use tokio::time::Instant;
 
 use super::abort::{Abort, is_host_failure, summarize_failure};
-use super::rehearsal::{RestoredCluster, ScenarioRunner};
+use super::runner::{RestoredCluster, ScenarioRunner};
 
 /// A running restored cluster, together with the data that it is expected to contain.
 pub(super) struct RunningCluster<'a> {

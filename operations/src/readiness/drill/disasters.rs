@@ -11,7 +11,7 @@ use etcdr_schemas::{ExitCode, TargetVersion};
 use super::abort::{Abort, Blame};
 use super::defects::Defect;
 use super::names;
-use super::rehearsal::ScenarioRunner;
+use super::runner::ScenarioRunner;
 use crate::setup::alias;
 use crate::setup::settings::Settings;
 use crate::setup::write_condition::By;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::abort::Abort;
 use super::defects::Defect;
 use super::names;
-use super::rehearsal::{MEMBER_NAMES, RestoredCluster, ScenarioRunner};
+use super::runner::{MEMBER_NAMES, RestoredCluster, ScenarioRunner};
 
 /// The index and name of the first member to be lost.
 const LOST_MEMBER: (usize, &str) = (2, "c");

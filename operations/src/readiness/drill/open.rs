@@ -21,15 +21,15 @@ use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeLevel};
 use tokio::task::spawn_blocking;
 
 use super::boot::{quota_flag, ready_timeout};
-use super::rehearsal::database_path;
 use super::request::{Caller, EtcdChoice};
+use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
 pub use crate::Error;
 use crate::recovery::restore::Opened;
 use api_server::ApiServer;
 
 mod api_server;
-mod copy;
+mod isolation;
 
 pub use api_server::ApiServerRequest;
 
@@ -113,8 +113,9 @@ pub async fn open(
     let mut warnings = plan.notices_at(NoticeLevel::Warning);
     let mut api_server = None;
     if let Some(server_request) = &request.api_server {
-        let copy = copy::KubernetesData::isolate(etcd.client(0).await?, &server_request.encryption)
-            .await?;
+        let copy =
+            isolation::KubernetesData::isolate(etcd.client(0).await?, &server_request.encryption)
+                .await?;
         warnings.extend(copy.check_secrets_readable().await?);
         let mut server =
             ApiServer::start(server_request, &endpoint, copy.prefix, sandbox.path(), caller)?;

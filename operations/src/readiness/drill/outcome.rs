@@ -10,7 +10,7 @@ use etcdr_schemas::{ExitCode, Message, Notice};
 
 use super::abort::Abort;
 use super::checklist::Checklist;
-use super::rehearsal::Observations;
+use super::runner::Observations;
 use super::steps::{self, StageTimer};
 
 /// The raw results of a scenario, before the verdict is computed.

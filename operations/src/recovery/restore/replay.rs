@@ -25,7 +25,7 @@ use super::{Opened, open_source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
 use crate::recovery::salvage::backups::Backups;
-use crate::recovery::salvage::choice::BaseSelection;
+use crate::recovery::salvage::base_selection::BaseSelection;
 use crate::recovery::salvage::member_dir::MemberDir;
 use crate::recovery::salvage::{ReplayOptions, notices, select_base};
 use crate::snapshots::resolve::{Resolver, Source};

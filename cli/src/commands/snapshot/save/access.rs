@@ -3,7 +3,7 @@
 use etcdr_node::SrvDiscovery;
 use etcdr_operations::Work;
 
-use crate::commands::like_etcdctl::parse_bool;
+use crate::commands::etcdctl_compat::parse_bool;
 use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::Global;

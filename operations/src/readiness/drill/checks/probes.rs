@@ -10,10 +10,10 @@ use etcdr_schemas::pb::etcd::RangeRequest;
 use super::super::abort::Abort;
 use super::super::defects::Defect;
 use super::super::names;
-use super::super::rehearsal::ScenarioRunner;
 use super::super::request::{ExpectedPrefix, Probes};
+use super::super::runner::ScenarioRunner;
 use super::RunningCluster;
-use super::held::count_keys;
+use super::contents::count_keys;
 
 /// The timeout for each user-defined command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);

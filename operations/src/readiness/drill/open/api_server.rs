@@ -11,7 +11,7 @@ use reqwest::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copy::{KubernetesData, READ_ONLY_USER, WRITE_REJECTED_MESSAGE};
+use super::isolation::{KubernetesData, READ_ONLY_USER, WRITE_REJECTED_MESSAGE};
 use super::{Error, POLL_INTERVAL};
 use crate::readiness::drill::request::Caller;
 use crate::snapshots::get::EncryptionConfig;

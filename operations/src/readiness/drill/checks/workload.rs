@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::super::abort::Abort;
 use super::super::defects::Defect;
-use super::super::rehearsal::ScenarioRunner;
+use super::super::runner::ScenarioRunner;
 use super::super::{expected, names};
 use super::RunningCluster;
 use crate::snapshots::verify;

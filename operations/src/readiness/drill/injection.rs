@@ -19,7 +19,7 @@ use etcdr_schemas::{Hidden, Revision};
 use super::abort::Abort;
 use super::defects::Defect;
 use super::names;
-use super::rehearsal::{RestoredCluster, ScenarioRunner, database_path};
+use super::runner::{RestoredCluster, ScenarioRunner, database_path};
 use crate::recovery::restore;
 use crate::support::stop::StopFlag;
 

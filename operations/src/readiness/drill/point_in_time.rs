@@ -12,7 +12,7 @@ use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
 
 use super::abort::Abort;
-use super::rehearsal::ScenarioRunner;
+use super::runner::ScenarioRunner;
 use super::{expected, names};
 use crate::archive::finder::Finder;
 use crate::archive::{self, Error, FoundMoment, WrittenMoment};

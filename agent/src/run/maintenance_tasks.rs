@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::tasks::{NextTick, TickTracker};
-use super::{SharedState, drilling, monitor, round};
+use super::{SharedState, defragmenting, drilling, monitor};
 use crate::claims::{self, ClaimResult};
 use crate::event::{Event, PruneSeen};
 use crate::schedule::Schedule;
@@ -143,7 +143,7 @@ async fn run_tick(
         MaintenanceTask::Prune => run_exclusively(shared, task, tick, prune_all(shared)).await,
         MaintenanceTask::Compact => run_exclusively(shared, task, tick, compact(shared)).await,
         // A defragmentation round releases its own lock when the agent stops.
-        MaintenanceTask::Defragment => round::run_tick(shared, schedule, tick).await,
+        MaintenanceTask::Defragment => defragmenting::run_tick(shared, schedule, tick).await,
         MaintenanceTask::Drill => drilling::run_tick(shared, schedule, tick).await,
     }
 }

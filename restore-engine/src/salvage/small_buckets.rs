@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::ReadAt;
 
-use super::halt::{ApplyError, ApplyResult};
+use super::outcome::{ApplyError, ApplyResult};
 use crate::format::bolt::Db;
 use crate::format::bolt::page::MAX_KEY;
 use crate::format::buckets;

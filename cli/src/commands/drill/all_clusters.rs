@@ -12,7 +12,7 @@ use crate::failure::Result;
 use crate::files::Files;
 use crate::options::Global;
 use crate::shard::Outcomes;
-use crate::{context, exit, output, prose};
+use crate::{context, exit, output, text_wrap};
 
 /// Runs a drill for each selected cluster, and returns the most severe exit code.
 pub(super) async fn run(args: &Args, global: &Global, stop: &StopFlag) -> Result<ExitCode> {
@@ -80,7 +80,7 @@ async fn drill_cluster(
 
 /// Renders the summary of each drill, followed by the number of clusters that passed.
 fn render_text(set: &DrillSet) -> String {
-    let lines = set.drills.iter().map(|report| prose::hanging(&report.summary, 2));
+    let lines = set.drills.iter().map(|report| text_wrap::hanging(&report.summary, 2));
     let passed = set.drills.iter().filter(|report| report.verdict.is_proven()).count();
     let clusters = counted(set.drills.len() + set.failures.len(), "cluster");
     let total = format!("{passed} of {clusters} passed");

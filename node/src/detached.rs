@@ -26,8 +26,8 @@ use rustix::process::{
 use tokio::process::Child;
 
 use crate::error::Error;
-use crate::leftovers::{dir_entries, other_processes, proc_dir};
 use crate::process::spawn_detached;
+use crate::procfs::{dir_entries, other_processes, proc_dir};
 
 /// The number of attempts to lock a data directory. Retries are needed because checking whether the
 /// lock is held acquires it briefly.

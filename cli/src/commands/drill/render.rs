@@ -9,11 +9,11 @@ use etcdr_schemas::report::{
     DrillStep, PlantedDefect,
 };
 
-use crate::{details, output, prose};
+use crate::{details, output, text_wrap};
 
 /// Renders the verdict of a drill, followed by the details of each scenario.
 pub(super) fn render_report(report: &DrillReport) -> String {
-    let mut lines = vec![prose::hanging(&report.summary, 2)];
+    let mut lines = vec![text_wrap::hanging(&report.summary, 2)];
     for run in &report.scenarios {
         lines.push(String::new());
         lines.extend(render_scenario(run));
@@ -23,7 +23,8 @@ pub(super) fn render_report(report: &DrillReport) -> String {
 
 /// Renders the inputs, measurements and checks of one scenario.
 fn render_scenario(run: &DrillRun) -> Vec<String> {
-    let labeled_line = |name: &str, value: &str| prose::hanging(&format!("{name:<21}{value}"), 21);
+    let labeled_line =
+        |name: &str, value: &str| text_wrap::hanging(&format!("{name:<21}{value}"), 21);
     let etcd = run.etcd_version.as_deref().unwrap_or("not started");
     let name = format!("{}, {}, etcd {etcd}", scenario_name(run), counted(run.members, "member"));
     let mut lines = vec![labeled_line("scenario", &name)];

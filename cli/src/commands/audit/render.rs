@@ -9,7 +9,7 @@ use etcdr_schemas::report::{
 };
 
 use crate::short_ids::ShortIds;
-use crate::{output, prose};
+use crate::{output, text_wrap};
 
 /// The maximum number of findings with the same code that are printed to stderr.
 const MAX_FINDINGS_PER_CODE: u64 = 10;
@@ -78,7 +78,7 @@ pub(super) fn render_report(report: &AuditReport) -> String {
         lines.push(format!("… and {hidden} more, all valid"));
     }
 
-    lines.extend(summary_lines(report).iter().map(|line| prose::hanging(line, 2)));
+    lines.extend(summary_lines(report).iter().map(|line| text_wrap::hanging(line, 2)));
     lines.join("\n")
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use etcdr_tests::process::Said;
 use serde_json::{Value, json};
 
-use crate::world::Host;
+use crate::scenario::Host;
 
 /// A command that runs against the attacked repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::agreement::{Answer, MemberHash, MissingHash};
 use super::health::Health;
-use super::question::{NoAnswer, PATIENCE, Question, ask, run_query_with_timeout};
+use super::query::{NoAnswer, PATIENCE, Question, ask, run_query_with_timeout};
 use super::source::Source;
 
 /// A reachable member whose hash may be requested.

@@ -11,7 +11,7 @@ use etcdr_schemas::plural::counted;
 use super::super::abort::Abort;
 use super::super::defects::Defect;
 use super::super::names;
-use super::super::rehearsal::ScenarioRunner;
+use super::super::runner::ScenarioRunner;
 use super::RunningCluster;
 
 /// The maximum number of leases whose TTL is checked. Each one takes a request.

@@ -20,12 +20,12 @@ use tokio::time::{Instant, timeout};
 use super::abort::{Abort, Blame};
 use super::defects::{self, Defect, INJECTED_TIME_LIMIT};
 use super::estimate::{HostResources, ResourceEstimate, with_defect};
-use super::moment::{point_not_found, provisional_manifest};
-use super::rehearsal::{
+use super::point_in_time::{point_not_found, provisional_manifest};
+use super::request::Choice;
+use super::runner::{
     EXPECTED_INTACT, EXPECTED_READABLE, RestoredCluster, ScenarioRunner, database_path,
     worker_failure,
 };
-use super::request::Choice;
 use super::{expected, names};
 use crate::Error;
 use crate::archive::{LastChange, WrittenMoment};

@@ -16,8 +16,8 @@ use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, SnapshotId};
 use super::abort::{Abort, Blame};
 use super::estimate::{HostResources, ResourceEstimate};
 use super::names;
-use super::rehearsal::ScenarioRunner;
 use super::request::{Choice, DrillRequest};
+use super::runner::ScenarioRunner;
 use crate::backup::import;
 use crate::recovery::restore::{self, Opened};
 use crate::snapshots::files::{

@@ -10,7 +10,7 @@ use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
-use crate::world::edit_json;
+use crate::scenario::edit_json;
 
 /// A running agent with a signed repository and an etcd cluster.
 struct AgentFixture {
@@ -80,7 +80,7 @@ fn running_agent_detects_tampering_with_its_repository() {
     let id = fixture.backup.ids().remove(0);
     let saved_copy = fixture.backup.path("kept");
     let images = fixture.cluster_dir().join("images");
-    crate::world::copy_tree(&fixture.cluster_dir(), saved_copy.as_ref());
+    crate::scenario::copy_tree(&fixture.cluster_dir(), saved_copy.as_ref());
 
     // An unsigned manifest dated in the future is ignored, and the genuine snapshot stays the
     // newest.
@@ -112,7 +112,7 @@ fn running_agent_detects_tampering_with_its_repository() {
     assert!(page.contains(wording("status.snapshot-data-missing")), "{page}");
     assert!(fixture.agent.get("/metrics").1.contains("etcdr_on_target 0"));
 
-    crate::world::copy_tree(saved_copy.as_ref(), &fixture.cluster_dir());
+    crate::scenario::copy_tree(saved_copy.as_ref(), &fixture.cluster_dir());
     fixture.refresh_and_wait("it is over", |status| {
         status["newest"]["on_target"] == true && !has_warning(status, "snapshots.missing")
     });
