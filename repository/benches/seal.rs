@@ -1,7 +1,8 @@
-//! How fast an image is sealed, read back and unsealed, and in how much memory.
+//! Measures the throughput and memory use of saving, reading back and decoding snapshot data.
 //!
-//! `cargo bench -p etcdr-repository --bench seal -- [MiB]`: Kubernetes-like data, zstd 3, one age
-//! recipient, a local repository with fsync. The tap hashes, as a save's does.
+//! Run `cargo bench -p etcdr-repository --bench seal -- [MiB]`. The benchmark uses Kubernetes-like
+//! data, zstd level 3, one age recipient and a local repository with fsync. It hashes the
+//! plaintext, as a real save does.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,11 +20,11 @@ use etcdr_repository::{
 use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::{ClusterName, Revision, RunningSha256, SnapshotId};
 
-/// What etcd sends in one message of a snapshot stream.
-const CHUNK: usize = 64 << 10;
+/// The size of one message in etcd's snapshot stream.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// Objects as they lie in etcd: text that repeats, with ids and times that do not.
-fn kubernetes_like(size: usize) -> Vec<Bytes> {
+/// Generates at least `size` bytes of Kubernetes-like objects: repetitive text with unique IDs.
+fn generate_pod_data(size: usize) -> Vec<Bytes> {
     let mut state = 0x9e37_79b9_7f4a_7c15u64;
     let mut random = move || {
         state ^= state << 13;
@@ -31,7 +32,9 @@ fn kubernetes_like(size: usize) -> Vec<Bytes> {
         state ^= state << 17;
         state
     };
-    let (mut chunks, mut chunk) = (Vec::new(), Vec::with_capacity(CHUNK + 4096));
+
+    let mut chunks = Vec::new();
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES + 4096);
     let mut total = 0;
     while total < size {
         let (a, b, c) = (random(), random(), random());
@@ -56,8 +59,9 @@ fn kubernetes_like(size: usize) -> Vec<Bytes> {
             b % 256,
             c % 256
         );
+
         chunk.extend_from_slice(text.as_bytes());
-        if chunk.len() >= CHUNK {
+        if chunk.len() >= CHUNK_BYTES {
             total += chunk.len();
             chunks.push(Bytes::copy_from_slice(&chunk));
             chunk.clear();
@@ -66,42 +70,50 @@ fn kubernetes_like(size: usize) -> Vec<Bytes> {
     chunks
 }
 
-fn peak_mib() -> u64 {
+/// Returns the peak resident memory of this process in MiB.
+fn peak_memory_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap_or_default();
     line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) / 1024
 }
 
-/// Processor time of this process in seconds, in all threads: what a busy machine does not change.
-fn processor() -> f64 {
+/// Returns the CPU time used by all threads of this process, which does not depend on host load.
+fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks: u64 = fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     ticks as f64 / 100.0
 }
 
-struct Since(Instant, f64);
+/// A timer that measures both wall-clock time and CPU time.
+struct Stopwatch {
+    started_at: Instant,
+    cpu_seconds_at_start: f64,
+}
 
-impl Since {
-    fn now() -> Self {
-        Self(Instant::now(), processor())
+impl Stopwatch {
+    fn start() -> Self {
+        Self { started_at: Instant::now(), cpu_seconds_at_start: cpu_seconds() }
     }
 
-    fn say(&self, what: &str, size: u64) {
-        let (wall, busy) = (self.0.elapsed().as_secs_f64(), processor() - self.1);
+    /// Prints the elapsed time and the throughput for `size` bytes.
+    fn report(&self, label: &str, size: u64) {
+        let wall = self.started_at.elapsed().as_secs_f64();
+        let cpu = cpu_seconds() - self.cpu_seconds_at_start;
         let rate = size as f64 / 1e6 / wall;
-        println!("{what:<24} {wall:>7.2} s  {rate:>7.0} MB/s  {busy:>7.2} s of processor");
+        println!("{label:<24} {wall:>7.2} s  {rate:>7.0} MB/s  {cpu:>7.2} s of processor");
     }
 }
 
 #[tokio::main]
 async fn main() {
     let mib = std::env::args().filter_map(|text| text.parse::<usize>().ok()).next().unwrap_or(1024);
-    // The source is held once and sent several times, so that its memory is not taken for the
-    // pipeline's.
-    let source = kubernetes_like(64 << 20);
+
+    // A small source is sent repeatedly, so that its memory is not mistaken for the pipeline's.
+    let source = generate_pod_data(64 << 20);
     let rounds = mib.div_ceil(64);
-    let before = peak_mib();
+    let baseline_mib = peak_memory_mib();
+
     let dir = tempfile::tempdir().unwrap();
     let pair = keys::generate();
     let recipients = Recipients::parse(&[pair.recipient.as_str()]).unwrap();
@@ -119,7 +131,7 @@ async fn main() {
     let cluster = ClusterName::default();
     let id = SnapshotId::new(chrono::DateTime::UNIX_EPOCH, Revision(1), 1);
 
-    let begun = Since::now();
+    let save_timer = Stopwatch::start();
     let options = SealOptions::new(Some(recipients));
     let mut upload = repository
         .begin_image(&cluster, options, id.time(), 1, RunningSha256::new())
@@ -130,26 +142,27 @@ async fn main() {
             upload.write(chunk.clone()).await.unwrap();
         }
     }
-    let (staged, plain) = upload.finish().await.unwrap();
+    let (staged, plain_hasher) = upload.finish().await.unwrap();
     let size = staged.plain_size();
-    begun.say("seal, upload, fsync", size);
-    let reading = Since::now();
-    let stored = repository.publish_image(staged, &id).await.unwrap();
-    let proven = repository.read_back(&stored).await.unwrap();
-    reading.say("read back", stored.stored_size());
-    begun.say("save in all", size);
-    println!("ratio {:.2}, {} MiB plain", size as f64 / stored.stored_size() as f64, size >> 20);
-    println!("memory above the source: {} MiB", peak_mib() - before);
+    save_timer.report("seal, upload, fsync", size);
 
-    let image = proven.describe(plain.finish());
+    let read_back_timer = Stopwatch::start();
+    let stored = repository.publish_image(staged, &id).await.unwrap();
+    let verified = repository.read_back(&stored).await.unwrap();
+    read_back_timer.report("read back", stored.stored_size());
+    save_timer.report("save in all", size);
+    println!("ratio {:.2}, {} MiB plain", size as f64 / stored.stored_size() as f64, size >> 20);
+    println!("memory above the source: {} MiB", peak_memory_mib() - baseline_mib);
+
+    let image = verified.describe(plain_hasher.finish());
     let identities = Identities::parse(&pair.identity_file, "bench").unwrap();
-    let opening = Since::now();
+    let decode_timer = Stopwatch::start();
     let sealed = repository.open_image(&image, &identities).await.unwrap();
     let chunks = sealed.chunks();
-    let drained = tokio::task::spawn_blocking(move || {
+    let bytes_read = tokio::task::spawn_blocking(move || {
         chunks.map(|chunk| chunk.unwrap().len() as u64).sum::<u64>()
     });
-    assert_eq!(drained.await.unwrap(), size);
-    opening.say("unseal, both digests", size);
-    println!("memory above the source: {} MiB", peak_mib() - before);
+    assert_eq!(bytes_read.await.unwrap(), size);
+    decode_timer.report("unseal, both digests", size);
+    println!("memory above the source: {} MiB", peak_memory_mib() - baseline_mib);
 }

@@ -1,4 +1,5 @@
-//! Bounded fuzzing of the repository's parsers; the same bodies run under libFuzzer in `fuzz`.
+//! Bounded fuzzing of the repository's parsers. The `fuzz` crate runs the same targets under
+//! libFuzzer.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 
 #[path = "../../fuzz/bodies/archive.rs"]
@@ -35,36 +36,40 @@ targets! {
     segment: segment::fix, 2000;
 }
 
-/// What a repository stores of these bytes, with what its manifest says of it.
-async fn sealed(data: &[u8], recipients: Option<Recipients>) -> Vec<u8> {
-    let (store, keys) = (Arc::new(InMemory::new()), Keys::new());
+/// Saves `data` and returns a fuzz input made of the manifest's image fields and the stored object.
+async fn build_image_input(data: &[u8], recipients: Option<Recipients>) -> Vec<u8> {
+    let store = Arc::new(InMemory::new());
+    let keys = Keys::new();
     let repository = init(store.clone(), &keys).await;
     let options = SealOptions { level: 1, workers: 1, ..SealOptions::new(recipients) };
     let image = save(&repository, 1, data, options, None).await.unwrap().image;
+
     let object = store.get(&object_store::path::Path::from(image.key.as_str())).await.unwrap();
     image::input(&image, &object.bytes().await.unwrap())
 }
 
-/// The images of the corpus are what they should be: all of them opens. `ETCDR_BLESS=1` makes them
-/// anew.
+/// Checks that every image in the corpus can be read to the end. `ETCDR_BLESS=1` regenerates the
+/// corpus.
 #[test]
-fn the_corpus_of_images_opens() {
+fn every_image_in_the_corpus_is_readable() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let identities = Identities::parse(image::IDENTITY, "fuzz").unwrap();
     assert!(!identities.is_empty());
+
     if std::env::var_os("ETCDR_BLESS").is_some() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/image");
         std::fs::create_dir_all(&dir).unwrap();
-        let public = Recipients::parse(&[image::RECIPIENT]).unwrap();
+        let recipient = Recipients::parse(&[image::RECIPIENT]).unwrap();
         for (name, data, recipients) in [
             ("plain-text", text(3000), None),
             ("plain-noise", noise(2000, 1), None),
-            ("sealed-text", text(3000), Some(public)),
+            ("sealed-text", text(3000), Some(recipient)),
         ] {
-            let input = runtime.block_on(sealed(&data, recipients));
+            let input = runtime.block_on(build_image_input(&data, recipients));
             std::fs::write(dir.join(name), input).unwrap();
         }
     }
+
     let corpus = bounded::corpus("image");
     assert!(corpus.len() >= 3);
     for (number, input) in corpus.iter().enumerate() {
@@ -72,9 +77,9 @@ fn the_corpus_of_images_opens() {
     }
 }
 
-/// The file that other programs can test their readers with.
+/// Other programs can use this corpus file to test their segment readers.
 #[test]
-fn the_segment_of_the_corpus_is_read() {
+fn the_segment_in_the_corpus_is_readable() {
     let corpus = bounded::corpus("segment");
     assert_eq!(corpus.iter().filter_map(|input| segment::read(input)).max(), Some(5));
 }

@@ -1,5 +1,4 @@
-//! Stores that do not do everything: conditions that are ignored or cannot be kept, objects that
-//! cannot be deleted, checksums that are refused.
+//! Tests of storage backends with limited features: no conditional writes, or no deletes.
 
 use std::fmt;
 use std::io;
@@ -14,75 +13,78 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::*;
 
-/// What a store does with a write that must not replace anything.
+/// The backend's response to a conditional write that must not overwrite an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OnCreate {
-    Keeps,
-    Ignores,
+enum ConditionalCreate {
+    Enforced,
+    Ignored,
     NotImplemented,
-    /// `link(2)` answers EPERM.
-    NoLinks,
+    /// `link(2)` fails with `EPERM`.
+    NoHardLinks,
 }
 
+/// An in-memory object store that may lack conditional writes or deletes.
 #[derive(Debug)]
-struct Lesser {
+struct LimitedStore {
     inner: InMemory,
-    on_create: OnCreate,
-    deletes: bool,
+    on_create: ConditionalCreate,
+    allows_deletes: bool,
 }
 
-impl fmt::Display for Lesser {
+impl fmt::Display for LimitedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Lesser")
     }
 }
 
 #[async_trait::async_trait]
-impl ObjectStore for Lesser {
-    async fn put_opts(&self, at: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
+impl ObjectStore for LimitedStore {
+    async fn put_opts(&self, path: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
         let opts = match (&opts.mode, self.on_create) {
-            (PutMode::Create, OnCreate::Ignores) => PutOptions::default(),
-            (PutMode::Create, OnCreate::NotImplemented) => {
+            (PutMode::Create, ConditionalCreate::Ignored) => PutOptions::default(),
+            (PutMode::Create, ConditionalCreate::NotImplemented) => {
                 let source = "<Error><Code>NotImplemented</Code></Error>".into();
                 return Err(object_store::Error::Generic { store: "S3", source });
             }
-            (PutMode::Create, OnCreate::NoLinks) => {
+            (PutMode::Create, ConditionalCreate::NoHardLinks) => {
                 let source = io::Error::from_raw_os_error(1).into();
-                // The words of a local disk: only a link says this of a whole file system.
-                let refused =
+                // Mimic the local backend's error. Only a failed link shows that the whole file
+                // system lacks support.
+                let link_error =
                     object_store::Error::Generic { store: "Unable to rename file", source };
-                let source = refused.into();
+                let source = link_error.into();
                 return Err(object_store::Error::Generic { store: "file", source });
             }
             _ => opts,
         };
-        self.inner.put_opts(at, body, opts).await
+        self.inner.put_opts(path, body, opts).await
     }
 
     async fn put_multipart_opts(
         &self,
-        at: &Path,
+        path: &Path,
         opts: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.inner.put_multipart_opts(at, opts).await
+        self.inner.put_multipart_opts(path, opts).await
     }
 
-    async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
-        self.inner.get_opts(at, options).await
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        self.inner.get_opts(path, options).await
     }
 
     fn delete_stream(
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        if self.deletes {
+        if self.allows_deletes {
             return self.inner.delete_stream(locations);
         }
-        let refused = |path: Result<Path>| {
+
+        let deny = |path: Result<Path>| {
             let path = path?.to_string();
             Err(object_store::Error::PermissionDenied { path, source: "refused".into() })
         };
-        locations.map(refused).boxed()
+        locations.map(deny).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -98,46 +100,55 @@ impl ObjectStore for Lesser {
     }
 }
 
-fn lesser(on_create: OnCreate, deletes: bool) -> Arc<Lesser> {
-    Arc::new(Lesser { inner: InMemory::new(), on_create, deletes })
+fn limited_store(on_create: ConditionalCreate, allows_deletes: bool) -> Arc<LimitedStore> {
+    Arc::new(LimitedStore { inner: InMemory::new(), on_create, allows_deletes })
 }
 
-async fn init(store: &Arc<Lesser>, keys: &Keys) -> Result<Repository, Error> {
+async fn init(store: &Arc<LimitedStore>, keys: &Keys) -> Result<Repository, Error> {
     Repository::init_on(store.clone(), &Location::memory(), patience(), info(keys)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn init_looks_first_and_remembers_what_the_store_keeps() {
+async fn init_never_overwrites_and_records_conditional_write_support() {
     for (on_create, condition) in [
-        (OnCreate::Keeps, WriteCondition::Kept),
-        (OnCreate::Ignores, WriteCondition::NotKept),
-        (OnCreate::NotImplemented, WriteCondition::NotKept),
-        (OnCreate::NoLinks, WriteCondition::NotKept),
+        (ConditionalCreate::Enforced, WriteCondition::Kept),
+        (ConditionalCreate::Ignored, WriteCondition::NotKept),
+        (ConditionalCreate::NotImplemented, WriteCondition::NotKept),
+        (ConditionalCreate::NoHardLinks, WriteCondition::NotKept),
     ] {
-        let (store, keys) = (lesser(on_create, true), Keys::new());
-        let made = init(&store, &keys).await.unwrap();
-        assert_eq!(made.write_condition(), condition, "{on_create:?}");
-        let first =
+        let store = limited_store(on_create, true);
+        let keys = Keys::new();
+        let repository = init(&store, &keys).await.unwrap();
+        assert_eq!(repository.write_condition(), condition, "{on_create:?}");
+
+        let before =
             store.inner.get(&Path::from("etcdr.json")).await.unwrap().bytes().await.unwrap();
-        let again = init(&store, &Keys::new()).await;
-        assert!(matches!(again, Err(Error::AlreadyRepository { .. })), "{on_create:?}");
+        let second_init = init(&store, &Keys::new()).await;
+        assert!(matches!(second_init, Err(Error::AlreadyRepository { .. })), "{on_create:?}");
         let after =
             store.inner.get(&Path::from("etcdr.json")).await.unwrap().bytes().await.unwrap();
-        assert_eq!(first, after, "{on_create:?}: the recipients of the first init stay");
+        assert_eq!(before, after, "{on_create:?}: the recipients of the first init stay");
+
         let opened = Repository::open_on(store.clone(), &Location::memory(), patience()).await;
         assert_eq!(opened.unwrap().write_condition(), condition, "{on_create:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_is_never_written_over_on_a_store_without_conditions() {
-    for on_create in [OnCreate::Ignores, OnCreate::NotImplemented, OnCreate::NoLinks] {
-        let (store, keys) = (lesser(on_create, true), Keys::new());
+async fn manifest_is_not_overwritten_without_conditional_writes() {
+    for on_create in [
+        ConditionalCreate::Ignored,
+        ConditionalCreate::NotImplemented,
+        ConditionalCreate::NoHardLinks,
+    ] {
+        let store = limited_store(on_create, true);
+        let keys = Keys::new();
         let repository = init(&store, &keys).await.unwrap();
         let data = text(100_000);
         let first = save(&repository, 1, &data, options(&keys), None).await.unwrap();
         repository.verify_object(&first.image, &Hidden).await.unwrap();
-        // The same id once more, as from a second writer.
+
+        // Commit the same ID again, as a second writer would.
         let second = repository.commit(
             etcdr_schemas::manifest::Manifest {
                 tool_version: "another".to_owned(),
@@ -151,15 +162,17 @@ async fn a_manifest_is_never_written_over_on_a_store_without_conditions() {
     }
 }
 
-/// An earlier version made it: nobody has tried the store.
+/// A repository created by an earlier version does not record whether conditional writes work.
 #[tokio::test(flavor = "multi_thread")]
-async fn where_nobody_has_tried_it_looks_before_it_writes() {
-    let (store, keys) = (lesser(OnCreate::Ignores, true), Keys::new());
+async fn commit_checks_for_existing_manifest_if_conditional_write_support_is_unknown() {
+    let store = limited_store(ConditionalCreate::Ignored, true);
+    let keys = Keys::new();
     let json = serde_json::to_vec(&info(&keys)).unwrap();
     store.inner.put(&Path::from("etcdr.json"), json.into()).await.unwrap();
     let opened = Repository::open_on(store.clone(), &Location::memory(), patience()).await;
     let repository = opened.unwrap();
     assert_eq!(repository.write_condition(), WriteCondition::Unknown);
+
     let first = save(&repository, 1, &text(100_000), options(&keys), None).await.unwrap();
     let second = repository.commit(
         etcdr_schemas::manifest::Manifest { tool_version: "another".to_owned(), ..first.clone() },
@@ -169,15 +182,17 @@ async fn where_nobody_has_tried_it_looks_before_it_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_nothing_may_be_deleted_the_image_keeps_its_first_key() {
-    for (deletes, ending) in [(true, ".db.zst.age"), (false, ".part")] {
-        let (store, keys) = (lesser(OnCreate::Keeps, deletes), Keys::new());
+async fn image_keeps_its_staging_key_if_deletes_are_denied() {
+    for (allows_deletes, suffix) in [(true, ".db.zst.age"), (false, ".part")] {
+        let store = limited_store(ConditionalCreate::Enforced, allows_deletes);
+        let keys = Keys::new();
         let repository = init(&store, &keys).await.unwrap();
         let data = text(100_000);
         let manifest = save(&repository, 1, &data, options(&keys), None).await.unwrap();
-        assert!(manifest.image.key.ends_with(ending), "{}", manifest.image.key);
-        let all: Vec<ObjectMeta> = store.inner.list(None).try_collect().await.unwrap();
-        let images = all.iter().filter(|meta| meta.location.as_ref().contains("/images/"));
+        assert!(manifest.image.key.ends_with(suffix), "{}", manifest.image.key);
+
+        let objects: Vec<ObjectMeta> = store.inner.list(None).try_collect().await.unwrap();
+        let images = objects.iter().filter(|meta| meta.location.as_ref().contains("/images/"));
         assert_eq!(images.count(), 1, "stored once");
         repository.verify_object(&manifest.image, &Hidden).await.unwrap();
     }

@@ -1,6 +1,7 @@
-//! Goal: a copy is the snapshot byte by byte, or it is not there, whatever either store does.
-//! Method: two repositories in memory; the one copied into fails at each of its operations in turn,
-//! or lies; the one copied from gives other bytes.
+//! Tests that a copied snapshot is either byte-identical or absent, whichever backend fails.
+//!
+//! The tests use two in-memory repositories. The target fails at each operation in turn or
+//! silently corrupts writes, and the source returns corrupt data.
 
 use std::sync::Arc;
 
@@ -18,131 +19,158 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 
 type Store = Arc<dyn ObjectStore>;
 
-/// More than one part of an upload to a local store.
-const SIZE: usize = 3 << 20;
+/// A snapshot size that needs more than one part in an upload to a local backend.
+const SNAPSHOT_BYTES: usize = 3 << 20;
 
-async fn second(store: Store, keys: &Keys) -> Repository {
+/// Initializes a repository whose ID differs from the source repository's ID.
+async fn init_replica(store: Store, keys: &Keys) -> Repository {
     let info = RepositoryInfo { repository_id: "f".repeat(32), ..info(keys) };
     Repository::init_on(store, &Location::memory(), patience(), info).await.unwrap()
 }
 
-fn signing() -> (SigningKey, PublicKey) {
+fn generate_signing_keys() -> (SigningKey, PublicKey) {
     let pair = etcdr_repository::sign::generate().unwrap();
     let public = PublicKey::parse(&pair.public_file, "test").unwrap();
     (SigningKey::parse(&pair.secret_file, "test").unwrap(), public)
 }
 
-fn record(from: &Repository, to: &Repository) -> CopyRecord {
+fn copy_record(source: &Repository, target: &Repository) -> CopyRecord {
     CopyRecord {
-        copy_of: from.id().to_owned(),
-        repository_id: to.id().to_owned(),
+        copy_of: source.id().to_owned(),
+        repository_id: target.id().to_owned(),
         cluster: ClusterName::default(),
         written_at: time(9),
     }
 }
 
-/// A whole copy, as the operation makes it.
+/// Copies a snapshot with the same steps as the copy operation. Returns the number of bytes sent.
 async fn copy(
-    from: &Repository,
-    to: &Repository,
+    source: &Repository,
+    target: &Repository,
     id: &SnapshotId,
     signer: Option<&SigningKey>,
 ) -> Result<u64, TransferError> {
     let original =
-        from.original(&ClusterName::default(), id).await.map_err(TransferError::Source)?;
-    to.record_copy(&record(from, to), signer).await.map_err(TransferError::Target)?;
-    to.receive(from, &original, &|| Box::pin(std::future::ready(())), &Hidden).await
+        source.original(&ClusterName::default(), id).await.map_err(TransferError::Source)?;
+    target
+        .record_copy(&copy_record(source, target), signer)
+        .await
+        .map_err(TransferError::Target)?;
+    target.receive(source, &original, &|| Box::pin(std::future::ready(())), &Hidden).await
 }
 
 #[tokio::test]
-async fn a_copy_is_the_snapshot_byte_by_byte_and_opens_with_its_keys() {
-    let (keys, others, (signer, public)) = (Keys::new(), Keys::new(), signing());
-    let (here, there): (Store, Store) = (Arc::new(InMemory::new()), Arc::new(InMemory::new()));
-    let from = crate::support::init(Arc::clone(&here), &keys).await.with_public_key(public.clone());
-    // Saves into the second repository are encrypted to somebody else.
-    let to = second(Arc::clone(&there), &others).await.with_public_key(public);
-    let data = noise(SIZE, 1);
-    save(&from, 1, &data, options(&keys), Some(&signer)).await.unwrap();
-    let sent = copy(&from, &to, &id(1), Some(&signer)).await.unwrap();
+async fn copy_is_byte_identical_and_opens_with_the_original_keys() {
+    let keys = Keys::new();
+    let other_keys = Keys::new();
+    let (signer, public) = generate_signing_keys();
+    let source_store: Store = Arc::new(InMemory::new());
+    let target_store: Store = Arc::new(InMemory::new());
+    let source = crate::support::init(Arc::clone(&source_store), &keys)
+        .await
+        .with_public_key(public.clone());
+    // New snapshots in the target repository are encrypted to a different recipient.
+    let target = init_replica(Arc::clone(&target_store), &other_keys).await.with_public_key(public);
+
+    let data = noise(SNAPSHOT_BYTES, 1);
+    save(&source, 1, &data, options(&keys), Some(&signer)).await.unwrap();
+    let sent = copy(&source, &target, &id(1), Some(&signer)).await.unwrap();
     assert!(sent > data.len() as u64);
-    let of_snapshots = |all: Vec<String>| -> Vec<String> {
-        all.into_iter().filter(|key| !key.contains("/copies/") && key.contains('/')).collect()
+
+    let snapshot_keys = |object_keys: Vec<String>| -> Vec<String> {
+        object_keys
+            .into_iter()
+            .filter(|key| !key.contains("/copies/") && key.contains('/'))
+            .collect()
     };
-    let copied = of_snapshots(keys_in(there.as_ref()).await);
-    assert_eq!(copied, of_snapshots(keys_in(here.as_ref()).await));
+    let copied = snapshot_keys(keys_in(target_store.as_ref()).await);
+    assert_eq!(copied, snapshot_keys(keys_in(source_store.as_ref()).await));
     assert_eq!(copied.len(), 4, "image, its pieces, manifest, signature: {copied:?}");
     for key in &copied {
-        let of = |store: Store| async move {
+        let read_object = |store: Store| async move {
             store.get(&Path::from(key.as_str())).await.unwrap().bytes().await.unwrap()
         };
-        assert_eq!(of(Arc::clone(&there)).await, of(Arc::clone(&here)).await, "{key}");
+        assert_eq!(
+            read_object(Arc::clone(&target_store)).await,
+            read_object(Arc::clone(&source_store)).await,
+            "{key}"
+        );
     }
-    let manifest = to.manifest(&ClusterName::default(), &id(1)).await.unwrap().manifest;
+
+    let manifest = target.manifest(&ClusterName::default(), &id(1)).await.unwrap().manifest;
     assert!(matches!(
-        to.open_image(&manifest.image, &others.identities).await,
+        target.open_image(&manifest.image, &other_keys.identities).await,
         Err(Error::WrongIdentity { .. })
     ));
-    let image = to.open_image(&manifest.image, &keys.identities).await.unwrap();
+    let image = target.open_image(&manifest.image, &keys.identities).await.unwrap();
     assert_eq!(drain(&image).await, (data, None));
-    assert_eq!(copy(&from, &to, &id(1), None).await.unwrap(), 0, "nothing is sent twice");
-    // And on: a copy of the copy, which needs a record of the first repository.
-    let third = second(Arc::new(InMemory::new()), &others).await;
-    let original = to.original(&ClusterName::default(), &id(1)).await.unwrap();
-    let ready = || -> futures_util::future::BoxFuture<'static, ()> { Box::pin(async {}) };
-    let refused = third.receive(&to, &original, &ready, &Hidden).await.unwrap_err();
-    assert!(matches!(refused, TransferError::Target(Error::OtherRepository { .. })), "{refused}");
-    third.record_copy(&record(&from, &third), None).await.unwrap();
-    third.receive(&to, &original, &ready, &Hidden).await.unwrap();
-    // Back where it was written, no record is needed.
-    let again = crate::support::init(Arc::new(InMemory::new()), &keys).await;
-    again.receive(&third, &original, &ready, &Hidden).await.unwrap();
-    again.manifest(&ClusterName::default(), &id(1)).await.unwrap();
+    assert_eq!(copy(&source, &target, &id(1), None).await.unwrap(), 0, "nothing is sent twice");
+
+    // Copying the copy to a third repository requires a copy record for the first repository.
+    let third = init_replica(Arc::new(InMemory::new()), &other_keys).await;
+    let original = target.original(&ClusterName::default(), &id(1)).await.unwrap();
+    let no_throttle = || -> futures_util::future::BoxFuture<'static, ()> { Box::pin(async {}) };
+    let error = third.receive(&target, &original, &no_throttle, &Hidden).await.unwrap_err();
+    assert!(matches!(error, TransferError::Target(Error::OtherRepository { .. })), "{error}");
+    third.record_copy(&copy_record(&source, &third), None).await.unwrap();
+    third.receive(&target, &original, &no_throttle, &Hidden).await.unwrap();
+
+    // Copying back to the repository that wrote the snapshot requires no copy record.
+    let original_repository = crate::support::init(Arc::new(InMemory::new()), &keys).await;
+    original_repository.receive(&third, &original, &no_throttle, &Hidden).await.unwrap();
+    original_repository.manifest(&ClusterName::default(), &id(1)).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "extended: exhaustive loop"]
-async fn a_target_that_fails_anywhere_lists_whole_copies_or_none() {
+async fn target_failure_at_any_operation_leaves_a_complete_copy_or_none() {
     let keys = Keys::new();
-    let from = crate::support::init(Arc::new(InMemory::new()), &keys).await;
-    save(&from, 1, &noise(SIZE, 2), options(&keys), None).await.unwrap();
-    for how in How::ALL {
-        let mut failed = 0;
-        for at in 0.. {
+    let source = crate::support::init(Arc::new(InMemory::new()), &keys).await;
+    save(&source, 1, &noise(SNAPSHOT_BYTES, 2), options(&keys), None).await.unwrap();
+
+    for mode in How::ALL {
+        let mut failures = 0;
+        for operation in 0.. {
             let store = FaultStore::new(Arc::new(InMemory::new()));
-            let to = second(Arc::new(store.clone()), &keys).await;
-            // Until the end: nothing mends itself.
-            store.set(Some(Fault { from: at, to: u64::MAX, how }));
-            let copied = copy(&from, &to, &id(1), None).await;
-            let over = store.operations() <= at;
+            let target = init_replica(Arc::new(store.clone()), &keys).await;
+
+            // The fault is permanent, so retries cannot succeed.
+            store.set(Some(Fault { from: operation, to: u64::MAX, how: mode }));
+            let copied = copy(&source, &target, &id(1), None).await;
+            let fault_not_reached = store.operations() <= operation;
             store.set(None);
+
             let cluster = ClusterName::default();
-            let listed = to.list(&cluster).await.unwrap().ids;
+            let listed = target.list(&cluster).await.unwrap().ids;
             for id in &listed {
-                let manifest = to.manifest(&cluster, id).await.unwrap().manifest;
-                to.verify_object(&manifest.image, &Hidden).await.unwrap();
+                let manifest = target.manifest(&cluster, id).await.unwrap().manifest;
+                target.verify_object(&manifest.image, &Hidden).await.unwrap();
             }
             match copied {
-                Ok(_) => assert_eq!(listed, [id(1)], "{how:?} {at}"),
-                Err(_) => failed += 1,
+                Ok(_) => assert_eq!(listed, [id(1)], "{mode:?} {operation}"),
+                Err(_) => failures += 1,
             }
-            assert_eq!(store.open_uploads().await, 0, "{how:?} {at}");
-            // What is left of it is no obstacle.
-            copy(&from, &to, &id(1), None).await.unwrap();
-            to.manifest(&cluster, &id(1)).await.unwrap();
-            if over {
+            assert_eq!(store.open_uploads().await, 0, "{mode:?} {operation}");
+
+            // Objects left by the failed copy do not block the next attempt.
+            copy(&source, &target, &id(1), None).await.unwrap();
+            target.manifest(&cluster, &id(1)).await.unwrap();
+            if fault_not_reached {
                 break;
             }
         }
-        assert!(failed > 4 || how == How::Slow, "{how:?} failed {failed} times");
+        assert!(failures > 4 || mode == How::Slow, "{mode:?} failed {failures} times");
     }
 }
 
 #[tokio::test]
-async fn a_target_that_lies_is_found_out() {
-    let (keys, (signer, _)) = (Keys::new(), signing());
-    let from = crate::support::init(Arc::new(InMemory::new()), &keys).await;
-    // One part: the store that lies does so about whole objects.
-    save(&from, 1, &noise(100_000, 3), options(&keys), Some(&signer)).await.unwrap();
+async fn silent_write_faults_in_the_target_are_detected() {
+    let keys = Keys::new();
+    let (signer, _) = generate_signing_keys();
+    let source = crate::support::init(Arc::new(InMemory::new()), &keys).await;
+    // The snapshot fits in one part, because the faulty store does not corrupt multipart uploads.
+    save(&source, 1, &noise(100_000, 3), options(&keys), Some(&signer)).await.unwrap();
+
     let kinds = [
         ("/images/", ".age"),
         ("/manifests/", ".json"),
@@ -150,72 +178,91 @@ async fn a_target_that_lies_is_found_out() {
         ("/copies/", ".json"),
         ("/copies/", ".minisig"),
     ];
-    for lie in Lie::OF_WRITES {
-        for (part, end) in kinds {
+    for fault in Lie::OF_WRITES {
+        for (substring, suffix) in kinds {
             let store = LyingStore::default();
-            let to = second(Arc::new(store.clone()), &keys).await;
-            store.lie(lie, part, end);
-            let error = copy(&from, &to, &id(1), Some(&signer)).await.unwrap_err();
-            assert!(store.repent() > 0, "{lie:?} {part}");
-            let TransferError::Target(error) = error else { panic!("{lie:?} {part}: {error}") };
-            let said = error.store_fault() == Some(StoreFault::NotAsWritten);
-            let of_the_image = part == "/images/";
-            assert!(said || of_the_image, "{lie:?} {part}{end}: {error}");
+            let target = init_replica(Arc::new(store.clone()), &keys).await;
+
+            store.lie(fault, substring, suffix);
+            let error = copy(&source, &target, &id(1), Some(&signer)).await.unwrap_err();
+            assert!(store.repent() > 0, "{fault:?} {substring}");
+            let TransferError::Target(error) = error else {
+                panic!("{fault:?} {substring}: {error}")
+            };
+            let is_write_mismatch = error.store_fault() == Some(StoreFault::NotAsWritten);
+            let is_image = substring == "/images/";
+            assert!(is_write_mismatch || is_image, "{fault:?} {substring}{suffix}: {error}");
             let cluster = ClusterName::default();
-            assert_eq!(to.list(&cluster).await.unwrap().ids, [], "{lie:?} {part}{end}");
-            copy(&from, &to, &id(1), Some(&signer)).await.unwrap();
-            to.manifest(&cluster, &id(1)).await.unwrap();
+            assert_eq!(
+                target.list(&cluster).await.unwrap().ids,
+                [],
+                "{fault:?} {substring}{suffix}"
+            );
+
+            copy(&source, &target, &id(1), Some(&signer)).await.unwrap();
+            target.manifest(&cluster, &id(1)).await.unwrap();
         }
     }
 }
 
 #[tokio::test]
-async fn what_is_damaged_where_it_is_does_not_appear_anywhere_else() {
+async fn corrupt_source_snapshot_is_not_copied() {
     let keys = Keys::new();
     let store: Store = Arc::new(InMemory::new());
-    let from = crate::support::init(Arc::clone(&store), &keys).await;
-    let manifest = save(&from, 1, &noise(SIZE, 4), options(&keys), None).await.unwrap();
+    let source = crate::support::init(Arc::clone(&store), &keys).await;
+    let manifest = save(&source, 1, &noise(SNAPSHOT_BYTES, 4), options(&keys), None).await.unwrap();
+
     let key = Path::from(manifest.image.key.as_str());
     let good = store.get(&key).await.unwrap().bytes().await.unwrap();
-    let (mut flipped, cut) = (good.to_vec(), good.slice(..good.len() - 1));
-    flipped[SIZE / 2] ^= 1;
-    for (bytes, what) in [(flipped.into(), "flipped"), (cut, "cut")] {
+    let mut flipped = good.to_vec();
+    let truncated = good.slice(..good.len() - 1);
+    flipped[SNAPSHOT_BYTES / 2] ^= 1;
+
+    for (bytes, label) in [(flipped.into(), "flipped"), (truncated, "cut")] {
         store.put(&key, bytes.into()).await.unwrap();
-        let there: Store = Arc::new(InMemory::new());
-        let to = second(Arc::clone(&there), &keys).await;
-        let error = copy(&from, &to, &id(1), None).await.unwrap_err();
-        assert!(matches!(error, TransferError::Source(_)), "{what}: {error}");
-        let left = keys_in(there.as_ref()).await;
-        let left: Vec<_> = left.iter().filter(|key| !key.contains("/copies/")).collect();
-        assert_eq!(left, ["etcdr.json"], "{what}");
-        // A copy that is whole mends the original.
+        let target_store: Store = Arc::new(InMemory::new());
+        let target = init_replica(Arc::clone(&target_store), &keys).await;
+        let error = copy(&source, &target, &id(1), None).await.unwrap_err();
+        assert!(matches!(error, TransferError::Source(_)), "{label}: {error}");
+        let remaining = keys_in(target_store.as_ref()).await;
+        let remaining: Vec<_> = remaining.iter().filter(|key| !key.contains("/copies/")).collect();
+        assert_eq!(remaining, ["etcdr.json"], "{label}");
+
+        // Copying an intact replica back repairs the original.
         store.put(&key, good.clone().into()).await.unwrap();
-        copy(&from, &to, &id(1), None).await.unwrap();
+        copy(&source, &target, &id(1), None).await.unwrap();
         store.put(&key, vec![0; good.len()].into()).await.unwrap();
-        assert!(copy(&to, &from, &id(1), None).await.unwrap() > 0);
-        from.verify_object(&manifest.image, &Hidden).await.unwrap();
+        assert!(copy(&target, &source, &id(1), None).await.unwrap() > 0);
+        source.verify_object(&manifest.image, &Hidden).await.unwrap();
     }
 }
 
-/// Whoever can write to the store could put a text there that is a record, and a manifest as well:
-/// the key signs only what was written here.
+/// An attacker with write access could plant JSON that parses as both a copy record and a manifest.
+/// The signing key must therefore sign only records that this process wrote.
 #[tokio::test]
-async fn a_record_of_somebody_else_is_replaced_and_never_signed() {
-    let (keys, (signer, public)) = (Keys::new(), signing());
-    let from = crate::support::init(Arc::new(InMemory::new()), &keys).await;
-    save(&from, 1, b"0123456789abcdef0123456789abcdef0123456789", options(&keys), Some(&signer))
+async fn planted_copy_record_is_replaced_instead_of_signed() {
+    let keys = Keys::new();
+    let (signer, public) = generate_signing_keys();
+    let source = crate::support::init(Arc::new(InMemory::new()), &keys).await;
+    save(&source, 1, b"0123456789abcdef0123456789abcdef0123456789", options(&keys), Some(&signer))
         .await
         .unwrap();
     let store: Store = Arc::new(InMemory::new());
-    let to = second(Arc::clone(&store), &keys).await.with_public_key(public);
-    let key = Path::from(format!("default/copies/{}.json", from.id()));
-    let mut planted = serde_json::to_value(record(&from, &to)).unwrap();
+    let target = init_replica(Arc::clone(&store), &keys).await.with_public_key(public);
+
+    let key = Path::from(format!("default/copies/{}.json", source.id()));
+    let mut planted = serde_json::to_value(copy_record(&source, &target)).unwrap();
     planted["image"] = "of the attacker".into();
     store.put(&key, planted.to_string().into()).await.unwrap();
-    assert!(!to.record_copy(&record(&from, &to), None).await.unwrap(), "nobody has signed it");
-    assert!(to.record_copy(&record(&from, &to), Some(&signer)).await.unwrap());
-    let now = store.get(&key).await.unwrap().bytes().await.unwrap();
-    assert!(!String::from_utf8_lossy(&now).contains("attacker"));
-    copy(&from, &to, &id(1), None).await.unwrap();
-    to.manifest(&ClusterName::default(), &id(1)).await.unwrap();
+
+    assert!(
+        !target.record_copy(&copy_record(&source, &target), None).await.unwrap(),
+        "nobody has signed it"
+    );
+    assert!(target.record_copy(&copy_record(&source, &target), Some(&signer)).await.unwrap());
+    let stored = store.get(&key).await.unwrap().bytes().await.unwrap();
+    assert!(!String::from_utf8_lossy(&stored).contains("attacker"));
+
+    copy(&source, &target, &id(1), None).await.unwrap();
+    target.manifest(&ClusterName::default(), &id(1)).await.unwrap();
 }

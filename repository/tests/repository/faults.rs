@@ -1,4 +1,5 @@
-//! Promise 1, attacked: whatever fails, wherever it fails, there is no snapshot that is not whole.
+//! Tests that no failure at any step leaves an incomplete snapshot, and that corruption is
+//! detected.
 
 use std::sync::Arc;
 
@@ -12,23 +13,26 @@ use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 
-struct Bench {
+/// An in-memory repository behind a store that injects faults.
+struct Fixture {
     inner: Arc<InMemory>,
     store: FaultStore,
     repository: Repository,
     keys: Keys,
 }
 
-impl Bench {
+impl Fixture {
     async fn new() -> Self {
-        let (inner, keys) = (Arc::new(InMemory::new()), Keys::new());
+        let inner = Arc::new(InMemory::new());
+        let keys = Keys::new();
         let store = FaultStore::new(inner.clone());
         let repository = init(Arc::new(store.clone()), &keys).await;
         Self { inner, store, repository, keys }
     }
 
-    /// What promise 1 says, after a save that returned `outcome`.
-    async fn check(&self, hour: u32, outcome: &Result<Manifest, Error>, context: &str) {
+    /// Asserts that the snapshot for `hour` is listed and intact exactly if its save succeeded, and
+    /// that no upload remains open.
+    async fn assert_consistent(&self, hour: u32, outcome: &Result<Manifest, Error>, context: &str) {
         self.store.set(None);
         let ids = self.repository.list(&ClusterName::default()).await.unwrap().ids;
         assert_eq!(ids.contains(&id(hour)), outcome.is_ok(), "{context}: {outcome:?}");
@@ -43,28 +47,29 @@ impl Bench {
     }
 
     async fn get(&self, key: &str) -> Vec<u8> {
-        let got = self.inner.get(&Path::from(key)).await.unwrap();
-        got.bytes().await.unwrap().to_vec()
+        let object = self.inner.get(&Path::from(key)).await.unwrap();
+        object.bytes().await.unwrap().to_vec()
     }
 
-    /// The outcome of reading a whole image; never wrong bytes, and never all of them with an
-    /// error.
+    /// Reads all snapshot data. Panics if a successful read returns wrong bytes, or if a failed
+    /// read returns every byte.
     async fn read(
         &self,
         image: &Image,
         identities: &Identities,
-        want: &[u8],
+        expected: &[u8],
     ) -> Result<(), String> {
         let opened = self.repository.open_image(image, identities).await;
         let opened = opened.map_err(|error| error.to_string())?;
-        let (found, error) = drain(&opened).await;
+
+        let (actual, error) = drain(&opened).await;
         match error {
             None => {
-                assert!(found == want, "wrong bytes passed for right ones");
+                assert!(actual == expected, "wrong bytes passed for right ones");
                 Ok(())
             }
             Some(error) => {
-                assert!(found.len() < want.len(), "the last chunk came out: {error}");
+                assert!(actual.len() < expected.len(), "the last chunk came out: {error}");
                 Err(error)
             }
         }
@@ -73,249 +78,289 @@ impl Bench {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: exhaustive loop"]
-async fn a_store_that_fails_at_any_operation_leaves_no_false_snapshot() {
-    let bench = Bench::new().await;
+async fn failure_at_any_operation_leaves_no_incomplete_snapshot() {
+    let fixture = Fixture::new().await;
     let mut hour = 0;
-    // One part, and three parts.
+    // The first upload has one part, and the second has three.
     for data in [text(300_000), noise(18 << 20, 1)] {
         hour += 1;
-        bench.store.set(None);
-        save(&bench.repository, hour, &data, options(&bench.keys), None).await.unwrap();
-        let operations = bench.store.operations();
+        fixture.store.set(None);
+        save(&fixture.repository, hour, &data, options(&fixture.keys), None).await.unwrap();
+        let operations = fixture.store.operations();
         assert!(operations >= 6, "{operations}");
-        let all = data.len() < 1 << 20 || std::env::var_os("ETCDR_TEST_ROUNDS").is_some();
-        for (n, how) in (0..).zip(How::ALL) {
-            // Of what is large, each operation fails in one way; `ETCDR_TEST_ROUNDS=1` tries all.
-            for k in (0..operations).filter(|k| all || k % How::ALL.len() as u64 == n) {
+
+        let exhaustive = data.len() < 1 << 20 || std::env::var_os("ETCDR_TEST_ROUNDS").is_some();
+        for (mode_index, mode) in (0..).zip(How::ALL) {
+            // For the large upload, each operation fails in only one mode, unless
+            // `ETCDR_TEST_ROUNDS` is set.
+            for operation in (0..operations)
+                .filter(|operation| exhaustive || operation % How::ALL.len() as u64 == mode_index)
+            {
                 hour += 1;
-                bench.store.set(Some(Fault { from: k, to: k + 1, how }));
+                fixture.store.set(Some(Fault { from: operation, to: operation + 1, how: mode }));
                 let outcome =
-                    save(&bench.repository, hour, &data, options(&bench.keys), None).await;
-                bench.check(hour, &outcome, &format!("{how:?} at operation {k}")).await;
+                    save(&fixture.repository, hour, &data, options(&fixture.keys), None).await;
+                fixture
+                    .assert_consistent(
+                        hour,
+                        &outcome,
+                        &format!("{mode:?} at operation {operation}"),
+                    )
+                    .await;
             }
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_fails_for_good_is_named_and_leaves_nothing() {
-    let bench = Bench::new().await;
+async fn permanent_failure_is_reported_and_leaves_no_manifest() {
+    let fixture = Fixture::new().await;
     let data = noise(18 << 20, 2);
-    for (hour, how) in (1..).zip([How::Denied, How::Full, How::Broken]) {
+    for (hour, mode) in (1..).zip([How::Denied, How::Full, How::Broken]) {
         for from in 0..5 {
-            bench.store.set(Some(Fault { from, to: u64::MAX, how }));
-            let error = save(&bench.repository, hour, &data, options(&bench.keys), None).await;
+            fixture.store.set(Some(Fault { from, to: u64::MAX, how: mode }));
+            let error = save(&fixture.repository, hour, &data, options(&fixture.keys), None).await;
             let error = error.unwrap_err();
+
             let Error::Store { fault, .. } = &error else { panic!("{error}") };
-            let named = fault.to_string();
-            match how {
-                How::Denied => assert_eq!(named, "permission denied"),
-                How::Full => assert_eq!(named, "no space left"),
+            let description = fault.to_string();
+            match mode {
+                How::Denied => assert_eq!(description, "permission denied"),
+                How::Full => assert_eq!(description, "no space left"),
                 _ => assert!(!error.is_permanent()),
             }
             assert_eq!(error.exit_code(), ExitCode::Failed);
-            bench.check(hour, &Err(error), "for good").await;
+            fixture.assert_consistent(hour, &Err(error), "for good").await;
         }
     }
-    let manifests = keys_in(bench.inner.as_ref()).await;
-    assert!(!manifests.iter().any(|key| key.contains("/manifests/")), "{manifests:?}");
+
+    let object_keys = keys_in(fixture.inner.as_ref()).await;
+    assert!(!object_keys.iter().any(|key| key.contains("/manifests/")), "{object_keys:?}");
 }
 
-/// Fails at a byte or at the end.
-struct Critic {
-    left: u64,
-    at_end: bool,
+/// A tap that fails after a given number of bytes, or when the stream ends.
+struct FailingTap {
+    remaining_bytes: u64,
+    fails_at_end: bool,
 }
 
-impl Tap for Critic {
+impl Tap for FailingTap {
     fn feed(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
-        let left = self.left.checked_sub(bytes.len() as u64).ok_or("too many bytes")?;
-        self.left = left;
+        self.remaining_bytes =
+            self.remaining_bytes.checked_sub(bytes.len() as u64).ok_or("too many bytes")?;
         Ok(())
     }
 
     fn finish(&mut self) -> Result<(), BoxError> {
-        if self.at_end { Err("the digest does not match".into()) } else { Ok(()) }
+        if self.fails_at_end { Err("the digest does not match".into()) } else { Ok(()) }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_ends_at_any_byte_leaves_nothing() {
-    let bench = Bench::new().await;
+async fn upload_aborted_at_any_offset_leaves_no_objects() {
+    let fixture = Fixture::new().await;
     let data = noise(220_000, 3);
     let cluster = ClusterName::default();
-    let before = keys_in(bench.inner.as_ref()).await;
-    for k in (0..data.len()).step_by(1_000) {
-        let tap = Critic { left: u64::MAX, at_end: false };
-        let options = options(&bench.keys);
-        let begun = bench.repository.begin_image(&cluster, options, id(1).time(), 1, tap).await;
-        let mut upload = begun.unwrap();
-        for piece in data[..k].chunks(7_000) {
-            upload.write(Bytes::copy_from_slice(piece)).await.unwrap();
+    let before = keys_in(fixture.inner.as_ref()).await;
+
+    for length in (0..data.len()).step_by(1_000) {
+        let tap = FailingTap { remaining_bytes: u64::MAX, fails_at_end: false };
+        let options = options(&fixture.keys);
+        let started = fixture.repository.begin_image(&cluster, options, id(1).time(), 1, tap).await;
+        let mut upload = started.unwrap();
+        for chunk in data[..length].chunks(7_000) {
+            upload.write(Bytes::copy_from_slice(chunk)).await.unwrap();
         }
         upload.abort().await;
     }
-    assert_eq!(keys_in(bench.inner.as_ref()).await, before);
-    assert_eq!(bench.store.open_uploads().await, 0);
+
+    assert_eq!(keys_in(fixture.inner.as_ref()).await, before);
+    assert_eq!(fixture.store.open_uploads().await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tap_that_objects_at_any_byte_or_at_the_end_leaves_nothing() {
-    let bench = Bench::new().await;
+async fn tap_error_at_any_offset_leaves_no_objects() {
+    let fixture = Fixture::new().await;
     let data = noise(220_000, 4);
     let cluster = ClusterName::default();
-    let before = keys_in(bench.inner.as_ref()).await;
-    let cuts = (0..data.len() as u64).step_by(1_000).map(|left| Critic { left, at_end: false });
-    for tap in cuts.chain([Critic { left: u64::MAX, at_end: true }]) {
-        let options = options(&bench.keys);
-        let begun = bench.repository.begin_image(&cluster, options, id(1).time(), 1, tap).await;
-        let mut upload = begun.unwrap();
+    let before = keys_in(fixture.inner.as_ref()).await;
+
+    let failing_midway = (0..data.len() as u64)
+        .step_by(1_000)
+        .map(|remaining_bytes| FailingTap { remaining_bytes, fails_at_end: false });
+    for tap in failing_midway.chain([FailingTap { remaining_bytes: u64::MAX, fails_at_end: true }])
+    {
+        let options = options(&fixture.keys);
+        let started = fixture.repository.begin_image(&cluster, options, id(1).time(), 1, tap).await;
+        let mut upload = started.unwrap();
         let mut outcome = Ok(());
-        for piece in data.chunks(7_000) {
-            outcome = upload.write(Bytes::copy_from_slice(piece)).await;
+        for chunk in data.chunks(7_000) {
+            outcome = upload.write(Bytes::copy_from_slice(chunk)).await;
             if outcome.is_err() {
                 break;
             }
         }
+
         let error = match outcome {
             Err(error) => error,
             Ok(()) => upload.finish().await.err().unwrap(),
         };
         assert!(matches!(&error, Error::Tap(_)), "{error}");
     }
-    assert_eq!(keys_in(bench.inner.as_ref()).await, before);
+
+    assert_eq!(keys_in(fixture.inner.as_ref()).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_back_that_differs_at_any_byte_is_no_snapshot() {
-    let bench = Bench::new().await;
+async fn read_back_mismatch_at_any_offset_fails_the_save() {
+    let fixture = Fixture::new().await;
     let data = noise(200_000, 5);
-    // Without age, whose header varies in length, every stored byte is known.
+    // Encryption is off because the age header varies in length, and the test needs a fixed size.
     let plain = || SealOptions { level: 1, ..SealOptions::new(None) };
-    let whole = save(&bench.repository, 0, &data, plain(), None).await.unwrap();
-    let size = whole.image.stored_size;
-    let steps = (0..size).step_by(usize::try_from(size / 210).unwrap()).chain([size - 1]);
-    for (hour, at) in (1..).zip(steps) {
-        bench.store.flip(Some(at));
-        let outcome = save(&bench.repository, hour, &data, plain(), None).await;
-        bench.store.flip(None);
-        assert!(matches!(outcome, Err(Error::DigestMismatch { .. })), "byte {at}: {outcome:?}");
-        bench.check(hour, &outcome, "flipped").await;
+    let intact = save(&fixture.repository, 0, &data, plain(), None).await.unwrap();
+    let size = intact.image.stored_size;
+
+    let offsets = (0..size).step_by(usize::try_from(size / 210).unwrap()).chain([size - 1]);
+    for (hour, offset) in (1..).zip(offsets) {
+        fixture.store.flip(Some(offset));
+        let outcome = save(&fixture.repository, hour, &data, plain(), None).await;
+        fixture.store.flip(None);
+        assert!(matches!(outcome, Err(Error::DigestMismatch { .. })), "byte {offset}: {outcome:?}");
+        fixture.assert_consistent(hour, &outcome, "flipped").await;
     }
-    // Nothing was left of any of them.
-    let images = keys_in(bench.inner.as_ref()).await;
-    assert_eq!(images.iter().filter(|key| key.contains("/images/")).count(), 1, "{images:?}");
+
+    // The failed saves left no snapshot data behind.
+    let object_keys = keys_in(fixture.inner.as_ref()).await;
+    assert_eq!(
+        object_keys.iter().filter(|key| key.contains("/images/")).count(),
+        1,
+        "{object_keys:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_flipped_bit_of_an_image_is_found() {
-    let bench = Bench::new().await;
+async fn bit_flips_and_truncation_of_an_image_are_detected() {
+    let fixture = Fixture::new().await;
     let data = text(4_300_000);
-    for (hour, recipients) in (0..).zip([Some(bench.keys.recipients.clone()), None]) {
-        let seal = SealOptions { level: 1, ..SealOptions::new(recipients) };
-        let saved = save(&bench.repository, hour, &data, seal, None).await.unwrap();
-        let good = bench.get(&saved.image.key).await;
-        let ids = &bench.keys.identities;
-        bench.read(&saved.image, ids, &data).await.unwrap();
-        // The whole of the seek table, and a sample of the rest.
+    for (hour, recipients) in (0..).zip([Some(fixture.keys.recipients.clone()), None]) {
+        let seal_options = SealOptions { level: 1, ..SealOptions::new(recipients) };
+        let saved = save(&fixture.repository, hour, &data, seal_options, None).await.unwrap();
+        let good = fixture.get(&saved.image.key).await;
+        let identities = &fixture.keys.identities;
+        fixture.read(&saved.image, identities, &data).await.unwrap();
+
+        // Cover the whole seek table and a sample of the other bytes.
         let tail = good.len() - 50..good.len();
-        for at in (0..good.len()).step_by(good.len() / 60).chain(tail) {
+        for offset in (0..good.len()).step_by(good.len() / 60).chain(tail) {
             let mut bad = good.clone();
-            bad[at] ^= 1 << (at % 8);
-            // A liar may also write the digest of the bad bytes into an unsigned manifest.
-            let mut lying = saved.image.clone();
-            lying.stored_sha256 = Sha256Digest::of(&bad);
-            bench.put(&saved.image.key, bad).await;
-            bench.read(&saved.image, ids, &data).await.unwrap_err();
-            bench.read(&lying, ids, &data).await.unwrap_err();
-            let error = bench.repository.verify_object(&saved.image, &Hidden).await.unwrap_err();
+            bad[offset] ^= 1 << (offset % 8);
+            // An attacker can also put the checksum of the corrupt bytes into an unsigned manifest.
+            let mut tampered = saved.image.clone();
+            tampered.stored_sha256 = Sha256Digest::of(&bad);
+            fixture.put(&saved.image.key, bad).await;
+            fixture.read(&saved.image, identities, &data).await.unwrap_err();
+            fixture.read(&tampered, identities, &data).await.unwrap_err();
+            let error = fixture.repository.verify_object(&saved.image, &Hidden).await.unwrap_err();
             assert_eq!(error.exit_code(), ExitCode::Damaged);
         }
-        for cut in [0, 1, good.len() / 2, good.len() - 1] {
-            bench.put(&saved.image.key, good[..cut].to_vec()).await;
-            bench.read(&saved.image, ids, &data).await.unwrap_err();
-            let mut lying = saved.image.clone();
-            lying.stored_size = cut as u64;
-            bench.read(&lying, ids, &data).await.unwrap_err();
+
+        for length in [0, 1, good.len() / 2, good.len() - 1] {
+            fixture.put(&saved.image.key, good[..length].to_vec()).await;
+            fixture.read(&saved.image, identities, &data).await.unwrap_err();
+            let mut tampered = saved.image.clone();
+            tampered.stored_size = length as u64;
+            fixture.read(&tampered, identities, &data).await.unwrap_err();
         }
-        bench.put(&saved.image.key, good).await;
-        bench.read(&saved.image, ids, &data).await.unwrap();
+
+        fixture.put(&saved.image.key, good).await;
+        fixture.read(&saved.image, identities, &data).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_lie_in_the_image_part_of_a_manifest_is_found() {
-    let bench = Bench::new().await;
+async fn tampered_image_fields_in_a_manifest_are_detected() {
+    let fixture = Fixture::new().await;
     let data = text(9_000_000);
-    let image = save(&bench.repository, 0, &data, options(&bench.keys), None).await.unwrap().image;
-    let lie = |change: fn(&mut Image)| {
-        let mut lying = image.clone();
-        change(&mut lying);
-        lying
+    let image =
+        save(&fixture.repository, 0, &data, options(&fixture.keys), None).await.unwrap().image;
+
+    let tamper = |change: fn(&mut Image)| {
+        let mut tampered = image.clone();
+        change(&mut tampered);
+        tampered
     };
     let zstd = |frame_size| Some(Compression::Zstd { level: 3, frame_size });
-    let framed = |frame_size| {
-        let mut lying = image.clone();
-        lying.codec.compression = zstd(frame_size);
-        lying
+    let with_frame_size = |frame_size| {
+        let mut tampered = image.clone();
+        tampered.codec.compression = zstd(frame_size);
+        tampered
     };
-    let lies = [
-        lie(|image| image.plain_size += 1),
-        lie(|image| image.plain_size = u64::MAX),
-        lie(|image| image.plain_size = 33),
-        lie(|image| image.stored_size += 1),
-        lie(|image| image.stored_size = u64::MAX),
-        lie(|image| image.plain_sha256 = Sha256Digest::of(b"")),
-        lie(|image| image.stored_sha256 = Sha256Digest::of(b"")),
-        lie(|image| image.codec = Codec::default()),
-        lie(|image| image.codec.encryption = None),
-        lie(|image| image.key = "default/manifests/../../etc/passwd".to_owned()),
-        framed(0),
-        framed(1),
-        framed(u32::MAX),
-        framed(8 << 20),
+
+    let cases = [
+        tamper(|image| image.plain_size += 1),
+        tamper(|image| image.plain_size = u64::MAX),
+        tamper(|image| image.plain_size = 33),
+        tamper(|image| image.stored_size += 1),
+        tamper(|image| image.stored_size = u64::MAX),
+        tamper(|image| image.plain_sha256 = Sha256Digest::of(b"")),
+        tamper(|image| image.stored_sha256 = Sha256Digest::of(b"")),
+        tamper(|image| image.codec = Codec::default()),
+        tamper(|image| image.codec.encryption = None),
+        tamper(|image| image.key = "default/manifests/../../etc/passwd".to_owned()),
+        with_frame_size(0),
+        with_frame_size(1),
+        with_frame_size(u32::MAX),
+        with_frame_size(8 << 20),
     ];
-    for lying in lies {
-        let error = bench.read(&lying, &bench.keys.identities, &data).await.unwrap_err();
+
+    for tampered in cases {
+        let error = fixture.read(&tampered, &fixture.keys.identities, &data).await.unwrap_err();
         assert!(!error.is_empty());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bomb_unpacks_to_no_more_than_its_manifest_says() {
-    let bench = Bench::new().await;
-    let frame = 4usize << 20;
+async fn decompression_bomb_is_limited_to_the_size_in_the_manifest() {
+    let fixture = Fixture::new().await;
+    let frame_size_bytes = 4usize << 20;
     let bomb = zstd::bulk::compress(&vec![0; 256 << 20], 3).unwrap();
-    let honest = zstd::bulk::compress(&vec![0; frame], 3).unwrap();
-    let table = |frames: &[(usize, usize)]| {
+    let valid_frame = zstd::bulk::compress(&vec![0; frame_size_bytes], 3).unwrap();
+
+    let seek_table = |frames: &[(usize, usize)]| {
         let mut bytes = Vec::new();
-        let number = |n: usize| u32::try_from(n).unwrap().to_le_bytes();
+        let encode_u32 = |n: usize| u32::try_from(n).unwrap().to_le_bytes();
         bytes.extend(0x184D_2A5Eu32.to_le_bytes());
-        bytes.extend(number(frames.len() * 8 + 9));
-        for (packed, plain) in frames {
-            bytes.extend(number(*packed));
-            bytes.extend(number(*plain));
+        bytes.extend(encode_u32(frames.len() * 8 + 9));
+        for (compressed_size, plain) in frames {
+            bytes.extend(encode_u32(*compressed_size));
+            bytes.extend(encode_u32(*plain));
         }
-        bytes.extend(number(frames.len()));
+        bytes.extend(encode_u32(frames.len()));
         bytes.push(0);
         bytes.extend(0x8F92_EAB1u32.to_le_bytes());
         bytes
     };
+
     let cases = [
-        // The table says how large it really is; the manifest does not.
-        ([bomb.clone(), table(&[(bomb.len(), 256 << 20)])].concat(), frame),
-        // The table lies as the manifest does.
-        ([bomb.clone(), table(&[(bomb.len(), frame)])].concat(), frame),
-        // Many frames in the place of one.
-        ([honest.repeat(50), table(&[(honest.len() * 50, frame)])].concat(), frame),
-        // More frames than anyone has.
-        ([vec![], table(&[(1, 1); 3])].concat(), usize::MAX >> 1),
+        // The seek table has the real size, but the manifest does not.
+        ([bomb.clone(), seek_table(&[(bomb.len(), 256 << 20)])].concat(), frame_size_bytes),
+        // Both the seek table and the manifest understate the size.
+        ([bomb.clone(), seek_table(&[(bomb.len(), frame_size_bytes)])].concat(), frame_size_bytes),
+        // The seek table describes many frames as one.
+        (
+            [valid_frame.repeat(50), seek_table(&[(valid_frame.len() * 50, frame_size_bytes)])]
+                .concat(),
+            frame_size_bytes,
+        ),
+        // The size in the manifest implies an impossible number of frames.
+        ([vec![], seek_table(&[(1, 1); 3])].concat(), usize::MAX >> 1),
     ];
+
     for (stored, plain_size) in cases {
         let image = Image {
             key: "default/images/bomb.db.zst".to_owned(),
             plain_size: plain_size as u64,
-            plain_sha256: Sha256Digest::of(&vec![0; frame]),
+            plain_sha256: Sha256Digest::of(&vec![0; frame_size_bytes]),
             stored_size: stored.len() as u64,
             stored_sha256: Sha256Digest::of(&stored),
             codec: Codec {
@@ -324,10 +369,11 @@ async fn a_bomb_unpacks_to_no_more_than_its_manifest_says() {
             },
             pieces: None,
         };
-        bench.put(&image.key, stored).await;
-        let most = vec![0; frame];
-        bench.read(&image, &Identities::none(), &most).await.unwrap_err();
-        let opened = bench.repository.open_image(&image, &Identities::none()).await;
+        fixture.put(&image.key, stored).await;
+        let expected = vec![0; frame_size_bytes];
+        fixture.read(&image, &Identities::none(), &expected).await.unwrap_err();
+
+        let opened = fixture.repository.open_image(&image, &Identities::none()).await;
         if let Ok(opened) = opened {
             let random = opened.random();
             let read = move || random.read_exact_at(&mut [0; 100], 0);
@@ -337,81 +383,88 @@ async fn a_bomb_unpacks_to_no_more_than_its_manifest_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_wrong_identity_learns_who_can_open_it_and_gets_nothing() {
-    let bench = Bench::new().await;
+async fn wrong_decryption_key_fails_and_reports_the_recipients() {
+    let fixture = Fixture::new().await;
     let data = text(100_000);
-    let image = save(&bench.repository, 0, &data, options(&bench.keys), None).await.unwrap().image;
+    let image =
+        save(&fixture.repository, 0, &data, options(&fixture.keys), None).await.unwrap().image;
     for identities in [Keys::new().identities, Identities::none()] {
-        let error = bench.repository.open_image(&image, &identities).await.err().unwrap();
+        let error = fixture.repository.open_image(&image, &identities).await.err().unwrap();
         assert_eq!(error.exit_code(), ExitCode::Key);
-        assert!(error.to_string().contains(&bench.keys.recipients.texts()[0]), "{error}");
+        assert!(error.to_string().contains(&fixture.keys.recipients.texts()[0]), "{error}");
     }
-    bench.repository.verify_object(&image, &Hidden).await.unwrap();
+    fixture.repository.verify_object(&image, &Hidden).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_manifests_are_reported_and_keep_no_others_away() {
-    let bench = Bench::new().await;
+async fn corrupt_manifests_are_reported_and_do_not_hide_valid_ones() {
+    let fixture = Fixture::new().await;
     let cluster = ClusterName::default();
     let data = text(50_000);
     for hour in 0..4 {
-        save(&bench.repository, hour, &data, options(&bench.keys), None).await.unwrap();
+        save(&fixture.repository, hour, &data, options(&fixture.keys), None).await.unwrap();
     }
+
     let key = |hour| layout::manifest(&cluster, &id(hour)).to_string();
-    let good = bench.get(&key(1)).await;
-    bench.put(&key(0), b"{".to_vec()).await;
-    let later =
+    let good = fixture.get(&key(1)).await;
+    fixture.put(&key(0), b"{".to_vec()).await;
+    let newer_format =
         String::from_utf8(good.clone()).unwrap().replacen("\"format\": 1", "\"format\": 2", 1);
-    bench.put(&key(2), later.into_bytes()).await;
-    bench.put(&key(3), good.clone()).await;
-    bench.put("default/manifests/notes.json", b"x".to_vec()).await;
-    let listing = bench.repository.list(&cluster).await.unwrap();
+    fixture.put(&key(2), newer_format.into_bytes()).await;
+    fixture.put(&key(3), good.clone()).await;
+    fixture.put("default/manifests/notes.json", b"x".to_vec()).await;
+
+    let listing = fixture.repository.list(&cluster).await.unwrap();
     assert_eq!(listing.ids.len(), 4);
     assert_eq!(listing.unknown_keys, ["default/manifests/notes.json"]);
-    let (usable, unusable) = bench.repository.manifests(&cluster, &listing.ids).await;
+    let (usable, unusable) = fixture.repository.manifests(&cluster, &listing.ids).await;
     assert_eq!((usable.len(), unusable.len()), (1, 3));
-    assert!(unusable.iter().any(|one| one.reason.contains("format 2")), "{unusable:?}");
-    // A manifest of gigabytes is refused unread.
-    bench.put(&key(1), vec![b' '; 5 << 20]).await;
-    let error = bench.repository.manifest(&cluster, &id(1)).await.unwrap_err();
+    assert!(unusable.iter().any(|entry| entry.reason.contains("format 2")), "{unusable:?}");
+
+    // An oversized manifest is rejected without being read.
+    fixture.put(&key(1), vec![b' '; 5 << 20]).await;
+    let error = fixture.repository.manifest(&cluster, &id(1)).await.unwrap_err();
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
-    // Flipped bits are seen by the parser or by the digests that they change.
-    for at in 0..good.len() {
+
+    // A flipped bit either causes a parse error or changes the manifest's checksum.
+    for offset in 0..good.len() {
         let mut bad = good.clone();
-        bad[at] ^= 1;
-        bench.put(&key(1), bad).await;
-        if let Ok(loaded) = bench.repository.manifest(&cluster, &id(1)).await {
-            let whole = loaded.sha256 == Sha256Digest::of(&good);
-            assert!(!whole, "byte {at}");
+        bad[offset] ^= 1;
+        fixture.put(&key(1), bad).await;
+        if let Ok(loaded) = fixture.repository.manifest(&cluster, &id(1)).await {
+            let is_unchanged = loaded.sha256 == Sha256Digest::of(&good);
+            assert!(!is_unchanged, "byte {offset}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_manifest_breaks_the_chain() {
-    let bench = Bench::new().await;
+    let fixture = Fixture::new().await;
     let cluster = ClusterName::default();
     let data = text(50_000);
     for hour in 0..3 {
-        save(&bench.repository, hour, &data, options(&bench.keys), None).await.unwrap();
+        save(&fixture.repository, hour, &data, options(&fixture.keys), None).await.unwrap();
     }
+
     let key = layout::manifest(&cluster, &id(1));
-    let mut bytes = bench.get(key.as_ref()).await;
+    let mut bytes = fixture.get(key.as_ref()).await;
     bytes.push(b'\n');
-    bench.put(key.as_ref(), bytes).await;
-    let last = bench.repository.manifest(&cluster, &id(2)).await.unwrap();
-    let chain = bench.repository.chain(&last).await.unwrap();
+    fixture.put(key.as_ref(), bytes).await;
+
+    let last = fixture.repository.manifest(&cluster, &id(2)).await.unwrap();
+    let chain = fixture.repository.chain(&last).await.unwrap();
     assert!(matches!(chain, etcdr_repository::Chain::Broken { .. }), "{chain:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_cannot_name_an_image_elsewhere() {
-    let bench = Bench::new().await;
+async fn manifest_cannot_reference_an_image_of_another_cluster() {
+    let fixture = Fixture::new().await;
     let data = text(50_000);
     let mut image =
-        save(&bench.repository, 0, &data, options(&bench.keys), None).await.unwrap().image;
+        save(&fixture.repository, 0, &data, options(&fixture.keys), None).await.unwrap().image;
     image.key = "other/images/x.db.zst.age".to_owned();
-    let error = bench.repository.commit(manifest(&id(1), &data, image), None).await.unwrap_err();
+    let error = fixture.repository.commit(manifest(&id(1), &data, image), None).await.unwrap_err();
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
-    assert_eq!(bench.store.open_uploads().await, 0);
+    assert_eq!(fixture.store.open_uploads().await, 0);
 }

@@ -1,6 +1,7 @@
-//! Goal: what was deleted on purpose is distinguished from what was lost, and nothing else passes
-//! for it. Method: snapshots are pruned, taken away by hand, exchanged, brought back and forged,
-//! and each link of the chain is asked after each.
+//! Tests that the deletion log distinguishes deliberately deleted snapshots from lost ones.
+//!
+//! The tests prune, remove, replace and restore manifests and forge log pages. After each change,
+//! they check the links of the manifest chain.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,65 +21,67 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord, STREAM_FORMAT};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
-/// A repository on disk with a snapshot for each of some hours.
-struct Bench {
+/// A repository on disk with one snapshot for each hour in a range.
+struct Fixture {
     repository: Repository,
     root: PathBuf,
-    runs: AtomicI64,
+    prune_runs: AtomicI64,
     _dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     async fn new(hours: Range<u32>) -> Self {
-        let (keys, dir) = (Keys::new(), tempfile::tempdir().unwrap());
+        let keys = Keys::new();
+        let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("repository");
         let location = Location::directory(root.clone());
-        let made = Repository::init(&location, &StoreOptions::default(), info(&keys)).await;
-        let repository = made.unwrap();
+        let created = Repository::init(&location, &StoreOptions::default(), info(&keys)).await;
+        let repository = created.unwrap();
         for hour in hours {
             save(&repository, hour, &text(5_000), options(&keys), None).await.unwrap();
         }
-        Self { repository, root, runs: AtomicI64::new(0), _dir: dir }
+        Self { repository, root, prune_runs: AtomicI64::new(0), _dir: dir }
     }
 
-    fn at(&self, key: &Path) -> PathBuf {
+    fn file_path(&self, key: &Path) -> PathBuf {
         self.root.join(key.as_ref())
     }
 
     fn get(&self, key: &Path) -> Vec<u8> {
-        std::fs::read(self.at(key)).unwrap()
+        std::fs::read(self.file_path(key)).unwrap()
     }
 
     fn put(&self, key: &Path, bytes: &[u8]) {
-        std::fs::create_dir_all(self.at(key).parent().unwrap()).unwrap();
-        std::fs::write(self.at(key), bytes).unwrap();
+        std::fs::create_dir_all(self.file_path(key).parent().unwrap()).unwrap();
+        std::fs::write(self.file_path(key), bytes).unwrap();
     }
 
     fn remove(&self, key: &Path) {
-        std::fs::remove_file(self.at(key)).unwrap();
+        std::fs::remove_file(self.file_path(key)).unwrap();
     }
 
-    /// Takes a manifest away as no prune does.
-    fn lose(&self, hour: u32) {
+    /// Removes a manifest without recording the deletion.
+    fn lose_manifest(&self, hour: u32) {
         self.remove(&layout::manifest(&cluster(), &id(hour)));
     }
 
-    /// A second later each time, as runs are.
+    /// Records `deletions` in the deletion log. Each call uses a later time, as real prune runs do.
     async fn record(
         &self,
         inventory: &Inventory,
         deletions: Vec<(SnapshotId, String)>,
     ) -> RecordedDeletions {
-        let now = far() + Duration::seconds(self.runs.fetch_add(1, Ordering::Relaxed));
+        let now = far_future() + Duration::seconds(self.prune_runs.fetch_add(1, Ordering::Relaxed));
         self.repository.record_pruned(&cluster(), inventory, deletions, None, now).await.unwrap()
     }
 
     async fn delete(&self, hour: u32, recorded: &RecordedDeletions) -> PruneOutcome {
-        let (cluster, id) = (cluster(), id(hour));
-        self.repository.delete_snapshot(&cluster, &id, recorded, far(), true).await.unwrap()
+        let cluster = cluster();
+        let id = id(hour);
+        self.repository.delete_snapshot(&cluster, &id, recorded, far_future(), true).await.unwrap()
     }
 
-    /// One run of a prune, without its sweep.
+    /// Deletes the snapshots for `hours` in one prune run, without garbage collection.
     async fn prune(&self, hours: &[u32]) {
         let inventory = self.repository.inventory(&cluster()).await.unwrap();
         let deletions = hours.iter().map(|hour| (id(*hour), "unneeded".to_owned())).collect();
@@ -93,37 +96,41 @@ impl Bench {
         self.repository.chain(&loaded).await.unwrap()
     }
 
+    /// Asserts that `chain` is broken, and returns the number of unusable log pages.
     #[track_caller]
-    fn broken(chain: &Chain) -> usize {
+    fn assert_broken(chain: &Chain) -> usize {
         match chain {
             Chain::Broken { unusable_pages } => unusable_pages.len(),
             other => panic!("not broken: {other:?}"),
         }
     }
 
+    /// Runs garbage collection with the grace period `age`. Returns the number of log pages
+    /// removed.
     async fn sweep(&self, age: Duration) -> usize {
         let inventory = self.repository.inventory(&cluster()).await.unwrap();
-        let grace = SweepOptions { now: far(), age, dry_run: false };
-        let swept = self.repository.sweep(&cluster(), &inventory, grace).await.unwrap();
+        let sweep_options = SweepOptions { now: far_future(), age, dry_run: false };
+        let swept = self.repository.sweep(&cluster(), &inventory, sweep_options).await.unwrap();
         swept.objects.iter().filter(|object| object.kind == SweptKind::Ledger).count()
     }
 
+    /// Returns the paths of all pages of the deletion log.
     fn pages(&self) -> Vec<PathBuf> {
-        let dir = std::fs::read_dir(self.at(&layout::ledger(&cluster()))).unwrap();
+        let dir = std::fs::read_dir(self.file_path(&layout::ledger(&cluster()))).unwrap();
         dir.map(|entry| entry.unwrap().path()).collect()
     }
 
-    /// Makes all pages three days old.
-    fn age(&self) {
+    /// Moves the modification time of every log page three days back.
+    fn backdate_pages(&self) {
         for page in self.pages() {
             let file = std::fs::File::options().append(true).open(page).unwrap();
-            let written = file.metadata().unwrap().modified().unwrap();
-            file.set_modified(written - std::time::Duration::from_secs(3 * 86_400)).unwrap();
+            let modified = file.metadata().unwrap().modified().unwrap();
+            file.set_modified(modified - std::time::Duration::from_secs(3 * 86_400)).unwrap();
         }
     }
 
-    /// Writes a page that no prune wrote.
-    fn forge(&self, nonce: u32, snapshots: Vec<LedgerEntry>) {
+    /// Writes a log page directly, without deleting any snapshot.
+    fn forge_page(&self, nonce: u32, snapshots: Vec<LedgerEntry>) {
         let page = LedgerPage {
             format: 1,
             cluster: cluster(),
@@ -136,7 +143,7 @@ impl Bench {
         self.put(&layout::ledger_page(&cluster(), time(9), nonce), &page.to_json().unwrap());
     }
 
-    fn digest(&self, hour: u32) -> Sha256Digest {
+    fn manifest_sha256(&self, hour: u32) -> Sha256Digest {
         Sha256Digest::of(&self.get(&layout::manifest(&cluster(), &id(hour))))
     }
 }
@@ -145,12 +152,16 @@ fn cluster() -> ClusterName {
     ClusterName::default()
 }
 
-/// After everything that these tests write, whatever the day.
-fn far() -> DateTime<Utc> {
+/// Returns a time later than every object that these tests write, regardless of the current date.
+fn far_future() -> DateTime<Utc> {
     time(0) + Duration::days(365_000)
 }
 
-fn entry(id: SnapshotId, digest: Sha256Digest, previous: Option<Sha256Digest>) -> LedgerEntry {
+fn forged_entry(
+    id: SnapshotId,
+    digest: Sha256Digest,
+    previous: Option<Sha256Digest>,
+) -> LedgerEntry {
     LedgerEntry {
         id,
         manifest_sha256: digest,
@@ -166,121 +177,146 @@ fn entry(id: SnapshotId, digest: Sha256Digest, previous: Option<Sha256Digest>) -
 }
 
 #[tokio::test]
-async fn what_was_pruned_is_no_gap_and_what_was_lost_is_one() {
-    let bench = Bench::new(0..8).await;
-    bench.prune(&[1, 2]).await;
-    bench.prune(&[3, 6]).await;
-    assert_eq!(bench.pages().len(), 2);
-    // Through three in a row, of two runs, to one that is there.
-    assert_eq!(bench.chain(4).await, Chain::Pruned(id(3)));
-    assert_eq!(bench.chain(7).await, Chain::Pruned(id(6)));
-    assert_eq!(bench.chain(5).await, Chain::Follows(id(4)));
-    // Lost behind a pruned one, and lost in plain sight.
-    bench.lose(5);
-    assert_eq!(Bench::broken(&bench.chain(7).await), 0);
-    bench.lose(0);
-    assert_eq!(bench.chain(4).await, Chain::Pruned(id(3)), "the oldest may stand alone");
-    let bench = Bench::new(0..3).await;
-    bench.lose(1);
-    Bench::broken(&bench.chain(2).await);
+async fn pruned_snapshots_keep_the_chain_intact_and_lost_ones_break_it() {
+    let fixture = Fixture::new(0..8).await;
+    fixture.prune(&[1, 2]).await;
+    fixture.prune(&[3, 6]).await;
+    assert_eq!(fixture.pages().len(), 2);
+
+    // The chain passes through three snapshots, pruned in two runs, and reaches an existing one.
+    assert_eq!(fixture.chain(4).await, Chain::Pruned(id(3)));
+    assert_eq!(fixture.chain(7).await, Chain::Pruned(id(6)));
+    assert_eq!(fixture.chain(5).await, Chain::Follows(id(4)));
+
+    // Lose the predecessor of a pruned snapshot.
+    fixture.lose_manifest(5);
+    assert_eq!(Fixture::assert_broken(&fixture.chain(7).await), 0);
+    fixture.lose_manifest(0);
+    assert_eq!(fixture.chain(4).await, Chain::Pruned(id(3)), "the oldest may stand alone");
+
+    // Lose the direct predecessor of an existing snapshot.
+    let fixture = Fixture::new(0..3).await;
+    fixture.lose_manifest(1);
+    Fixture::assert_broken(&fixture.chain(2).await);
 }
 
 #[tokio::test]
-async fn the_oldest_may_follow_a_pruned_one() {
-    let bench = Bench::new(0..3).await;
-    bench.prune(&[0, 1]).await;
-    assert_eq!(bench.chain(2).await, Chain::Pruned(id(1)));
+async fn oldest_snapshot_may_follow_a_pruned_snapshot() {
+    let fixture = Fixture::new(0..3).await;
+    fixture.prune(&[0, 1]).await;
+    assert_eq!(fixture.chain(2).await, Chain::Pruned(id(1)));
 }
 
 #[tokio::test]
-async fn only_the_exact_digest_of_one_that_is_gone_explains_a_gap() {
-    let bench = Bench::new(0..4).await;
-    let (before, right) = (bench.digest(0), bench.digest(1));
+async fn gap_requires_a_log_entry_with_the_checksum_of_the_missing_manifest() {
+    let fixture = Fixture::new(0..4).await;
+    let previous_sha256 = fixture.manifest_sha256(0);
+    let correct_sha256 = fixture.manifest_sha256(1);
     let key = layout::manifest(&cluster(), &id(1));
-    let manifest = bench.get(&key);
-    // Noted and not deleted: a run that was killed.
-    bench.forge(1, vec![entry(id(1), right, Some(before))]);
-    assert_eq!(bench.chain(2).await, Chain::Follows(id(1)));
-    // Exchanged: it is there, so it was not pruned.
-    bench.put(&key, &[manifest.as_slice(), b"\n"].concat());
-    Bench::broken(&bench.chain(2).await);
-    bench.put(&key, &manifest);
-    bench.remove(&layout::ledger_page(&cluster(), time(9), 1));
-    bench.lose(1);
-    Bench::broken(&bench.chain(2).await);
-    bench.forge(2, vec![entry(id(1), Sha256Digest::of(b"wrong"), Some(before))]);
-    Bench::broken(&bench.chain(2).await);
-    // With the right digest, and what it followed never there.
-    bench.forge(3, vec![entry(id(1), right, Some(Sha256Digest::of(b"nowhere")))]);
-    Bench::broken(&bench.chain(2).await);
-    bench.remove(&layout::ledger_page(&cluster(), time(9), 3));
-    bench.forge(4, vec![entry(id(1), right, Some(before))]);
-    assert_eq!(bench.chain(2).await, Chain::Pruned(id(1)));
+    let manifest = fixture.get(&key);
+
+    // A killed prune run has logged the deletion but not deleted the manifest.
+    fixture.forge_page(1, vec![forged_entry(id(1), correct_sha256, Some(previous_sha256))]);
+    assert_eq!(fixture.chain(2).await, Chain::Follows(id(1)));
+
+    // A modified manifest still exists, so it does not count as pruned.
+    fixture.put(&key, &[manifest.as_slice(), b"\n"].concat());
+    Fixture::assert_broken(&fixture.chain(2).await);
+    fixture.put(&key, &manifest);
+    fixture.remove(&layout::ledger_page(&cluster(), time(9), 1));
+
+    fixture.lose_manifest(1);
+    Fixture::assert_broken(&fixture.chain(2).await);
+    fixture.forge_page(
+        2,
+        vec![forged_entry(id(1), Sha256Digest::of(b"wrong"), Some(previous_sha256))],
+    );
+    Fixture::assert_broken(&fixture.chain(2).await);
+
+    // The entry has the correct checksum, but its predecessor never existed.
+    fixture.forge_page(
+        3,
+        vec![forged_entry(id(1), correct_sha256, Some(Sha256Digest::of(b"nowhere")))],
+    );
+    Fixture::assert_broken(&fixture.chain(2).await);
+    fixture.remove(&layout::ledger_page(&cluster(), time(9), 3));
+    fixture.forge_page(4, vec![forged_entry(id(1), correct_sha256, Some(previous_sha256))]);
+    assert_eq!(fixture.chain(2).await, Chain::Pruned(id(1)));
 }
 
 #[tokio::test]
-async fn hostile_pages_are_reported_and_not_used() {
-    let bench = Bench::new(0..4).await;
-    let (one, zero) = (bench.digest(1), bench.digest(0));
-    bench.lose(1);
-    // A circle, and one that follows itself.
-    let (a, b) = (Sha256Digest::of(b"a"), Sha256Digest::of(b"b"));
-    let circle = [(id(1), one, a), (id(5), a, b), (id(6), b, a), (id(7), zero, zero)];
-    let circle = circle.map(|(id, digest, previous)| entry(id, digest, Some(previous)));
-    bench.forge(1, circle.to_vec());
-    assert_eq!(Bench::broken(&bench.chain(2).await), 0);
-    bench.remove(&layout::ledger_page(&cluster(), time(9), 1));
+async fn malicious_log_pages_are_reported_and_ignored() {
+    let fixture = Fixture::new(0..4).await;
+    let sha256_1 = fixture.manifest_sha256(1);
+    let sha256_0 = fixture.manifest_sha256(0);
+    fixture.lose_manifest(1);
+
+    // The entries contain a cycle and a self-reference.
+    let a = Sha256Digest::of(b"a");
+    let b = Sha256Digest::of(b"b");
+    let cycle = [(id(1), sha256_1, a), (id(5), a, b), (id(6), b, a), (id(7), sha256_0, sha256_0)];
+    let cycle = cycle.map(|(id, digest, previous)| forged_entry(id, digest, Some(previous)));
+    fixture.forge_page(1, cycle.to_vec());
+    assert_eq!(Fixture::assert_broken(&fixture.chain(2).await), 0);
+    fixture.remove(&layout::ledger_page(&cluster(), time(9), 1));
+
     let page = |nonce| layout::ledger_page(&cluster(), time(9), nonce);
-    bench.put(&page(2), b"{");
-    bench.put(&page(3), br#"{"format":7}"#);
-    let large = vec![b' '; usize::try_from(MAX_PAGE_BYTES).unwrap() + 1];
-    bench.put(&page(4), &large);
-    bench.put(&Path::from("default/pruned/README"), b"x");
-    let Chain::Broken { unusable_pages } = bench.chain(2).await else { panic!("not broken") };
+    fixture.put(&page(2), b"{");
+    fixture.put(&page(3), br#"{"format":7}"#);
+    let oversized = vec![b' '; usize::try_from(MAX_PAGE_BYTES).unwrap() + 1];
+    fixture.put(&page(4), &oversized);
+    fixture.put(&Path::from("default/pruned/README"), b"x");
+    let Chain::Broken { unusable_pages } = fixture.chain(2).await else { panic!("not broken") };
     let reasons: Vec<_> = unusable_pages.iter().map(|page| page.reason.as_str()).collect();
     assert_eq!(reasons.len(), 3, "{reasons:?}");
     assert!(reasons.iter().any(|reason| reason.contains("format 7")), "{reasons:?}");
-    // What can be read beside them still counts.
-    bench.forge(5, vec![entry(id(1), one, Some(zero))]);
-    assert_eq!(bench.chain(2).await, Chain::Pruned(id(1)));
-    // Nobody's pages are deleted.
-    assert_eq!(bench.sweep(Duration::zero()).await, 0);
+
+    // Readable pages are still used alongside the unusable ones.
+    fixture.forge_page(5, vec![forged_entry(id(1), sha256_1, Some(sha256_0))]);
+    assert_eq!(fixture.chain(2).await, Chain::Pruned(id(1)));
+
+    // Garbage collection deletes none of the pages.
+    assert_eq!(fixture.sweep(Duration::zero()).await, 0);
 }
 
 #[tokio::test]
-async fn a_page_is_swept_when_no_manifest_leads_to_it() {
-    const NONE: Duration = Duration::zero();
-    const LONG: Duration = Duration::days(2);
-    let bench = Bench::new(0..7).await;
-    bench.prune(&[1]).await;
-    bench.prune(&[2]).await;
-    assert_eq!(bench.sweep(NONE).await, 0, "3 leads to both");
-    assert_eq!(bench.chain(3).await, Chain::Pruned(id(2)));
-    bench.prune(&[0]).await;
-    bench.age();
-    assert_eq!(bench.sweep(LONG).await, 0, "0 can be brought back, and 3 is to lead there");
+async fn log_page_is_removed_once_no_manifest_needs_it() {
+    const NO_GRACE: Duration = Duration::zero();
+    const LONG_GRACE: Duration = Duration::days(2);
+    let fixture = Fixture::new(0..7).await;
+    fixture.prune(&[1]).await;
+    fixture.prune(&[2]).await;
+    assert_eq!(fixture.sweep(NO_GRACE).await, 0, "3 leads to both");
+    assert_eq!(fixture.chain(3).await, Chain::Pruned(id(2)));
+
+    fixture.prune(&[0]).await;
+    fixture.backdate_pages();
+    assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "0 can be brought back, and 3 is to lead there");
+
     let key = layout::manifest(&cluster(), &id(4));
-    let manifest = bench.get(&key);
-    bench.put(&key, b"{");
-    assert_eq!(bench.sweep(NONE).await, 0, "one that cannot be read may follow any");
-    bench.put(&key, &manifest);
-    assert_eq!((bench.sweep(NONE).await, bench.pages().len()), (2, 1));
-    assert_eq!(bench.chain(3).await, Chain::Pruned(id(2)));
-    bench.age();
-    bench.prune(&[3]).await;
-    assert_eq!(bench.sweep(LONG).await, 0, "3 can be brought back, and follows 2");
-    assert_eq!((bench.sweep(NONE).await, bench.pages().len()), (1, 1));
-    assert_eq!(bench.chain(4).await, Chain::Pruned(id(3)));
-    bench.prune(&[4]).await;
-    std::fs::remove_dir_all(bench.root.join("default/deleted")).unwrap();
-    assert_eq!(bench.sweep(LONG).await, 0, "young");
-    assert_eq!((bench.sweep(NONE).await, bench.pages().len()), (1, 1));
-    assert_eq!(bench.chain(5).await, Chain::Pruned(id(4)));
+    let manifest = fixture.get(&key);
+    fixture.put(&key, b"{");
+    assert_eq!(fixture.sweep(NO_GRACE).await, 0, "one that cannot be read may follow any");
+    fixture.put(&key, &manifest);
+    assert_eq!((fixture.sweep(NO_GRACE).await, fixture.pages().len()), (2, 1));
+    assert_eq!(fixture.chain(3).await, Chain::Pruned(id(2)));
+
+    fixture.backdate_pages();
+    fixture.prune(&[3]).await;
+    assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "3 can be brought back, and follows 2");
+    assert_eq!((fixture.sweep(NO_GRACE).await, fixture.pages().len()), (1, 1));
+    assert_eq!(fixture.chain(4).await, Chain::Pruned(id(3)));
+
+    fixture.prune(&[4]).await;
+    std::fs::remove_dir_all(fixture.root.join("default/deleted")).unwrap();
+    assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "young");
+    assert_eq!((fixture.sweep(NO_GRACE).await, fixture.pages().len()), (1, 1));
+    assert_eq!(fixture.chain(5).await, Chain::Pruned(id(4)));
 }
 
 #[tokio::test]
-async fn many_are_noted_in_bounded_pages_and_only_once() {
-    let bench = Bench::new(0..1).await;
+async fn many_deletions_are_recorded_once_in_bounded_pages() {
+    let fixture = Fixture::new(0..1).await;
     let entries = (0..2_500u32).map(|hour| {
         let entry = ManifestEntry {
             cluster_id: None,
@@ -299,67 +335,73 @@ async fn many_are_noted_in_bounded_pages_and_only_once() {
     });
     let inventory =
         Inventory { entries: entries.collect::<BTreeMap<_, _>>(), ..Inventory::default() };
+
     for times in 0..2 {
         let deletions = inventory.entries.keys().map(|id| (*id, "x".repeat(1_000))).collect();
-        bench.record(&inventory, deletions).await;
-        assert_eq!(bench.pages().len(), 3, "after {times} more");
+        fixture.record(&inventory, deletions).await;
+        assert_eq!(fixture.pages().len(), 3, "after {times} more");
     }
 }
 
 #[tokio::test]
-async fn many_small_pages_become_one_and_explain_as_much() {
-    const LONG: Duration = Duration::days(2);
-    let bench = Bench::new(0..36).await;
+async fn small_log_pages_are_merged_without_losing_entries() {
+    const LONG_GRACE: Duration = Duration::days(2);
+    let fixture = Fixture::new(0..36).await;
     for hour in 1..33 {
-        bench.prune(&[hour]).await;
+        fixture.prune(&[hour]).await;
     }
-    assert_eq!(bench.sweep(LONG).await, 0, "young");
-    // One that is of no use, and must not be carried along.
-    bench.forge(7, vec![entry(id(99), Sha256Digest::of(b"x"), None)]);
-    bench.age();
+    assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "young");
+
+    // This entry is not needed, so the merged page must omit it.
+    fixture.forge_page(7, vec![forged_entry(id(99), Sha256Digest::of(b"x"), None)]);
+    fixture.backdate_pages();
     let read = |page: PathBuf| (page.clone(), std::fs::read(page).unwrap());
-    let before: Vec<_> = bench.pages().into_iter().map(read).collect();
-    assert_eq!((bench.sweep(LONG).await, bench.pages().len()), (33, 1));
-    assert_eq!(bench.chain(33).await, Chain::Pruned(id(32)));
-    let merged = LedgerPage::from_json(&cluster(), &std::fs::read(&bench.pages()[0]).unwrap());
+    let before: Vec<_> = fixture.pages().into_iter().map(read).collect();
+
+    assert_eq!((fixture.sweep(LONG_GRACE).await, fixture.pages().len()), (33, 1));
+    assert_eq!(fixture.chain(33).await, Chain::Pruned(id(32)));
+    let merged = LedgerPage::from_json(&cluster(), &std::fs::read(&fixture.pages()[0]).unwrap());
     let merged = merged.unwrap();
     let ids: Vec<_> = merged.snapshots.iter().map(|entry| entry.id).collect();
     assert_eq!(ids, (1..33).map(id).collect::<Vec<_>>());
     assert!(merged.snapshots.iter().all(|entry| entry.reason == "unneeded"));
-    // Killed between writing the one and deleting the others: said twice, and then once.
+
+    // Simulate a kill after the merged page was written but before the old pages were deleted. The
+    // entries are duplicated until the next garbage collection.
     for (path, bytes) in before {
         std::fs::write(path, bytes).unwrap();
     }
-    assert_eq!(bench.chain(33).await, Chain::Pruned(id(32)));
-    bench.age();
-    // The clock stands still here: the page that says it all is there already, and stays.
-    assert_eq!((bench.sweep(LONG).await, bench.pages().len()), (33, 1));
-    assert_eq!(bench.chain(33).await, Chain::Pruned(id(32)));
+    assert_eq!(fixture.chain(33).await, Chain::Pruned(id(32)));
+    fixture.backdate_pages();
+    // The test's clock does not advance, so the merged page already exists and is kept.
+    assert_eq!((fixture.sweep(LONG_GRACE).await, fixture.pages().len()), (33, 1));
+    assert_eq!(fixture.chain(33).await, Chain::Pruned(id(32)));
 }
 
 #[tokio::test]
-async fn nothing_is_deleted_that_is_not_noted() {
-    let bench = Bench::new(0..3).await;
-    assert_eq!(bench.delete(1, &RecordedDeletions::default()).await, PruneOutcome::Withheld);
-    // Nor one that was exchanged since.
-    let inventory = bench.repository.inventory(&cluster()).await.unwrap();
-    let recorded = bench.record(&inventory, vec![(id(1), String::new())]).await;
+async fn snapshot_is_not_deleted_without_a_log_entry() {
+    let fixture = Fixture::new(0..3).await;
+    assert_eq!(fixture.delete(1, &RecordedDeletions::default()).await, PruneOutcome::Withheld);
+
+    // A manifest that changed after its deletion was logged is not deleted either.
+    let inventory = fixture.repository.inventory(&cluster()).await.unwrap();
+    let recorded = fixture.record(&inventory, vec![(id(1), String::new())]).await;
     let key = layout::manifest(&cluster(), &id(1));
-    let manifest = bench.get(&key);
-    bench.put(&key, &[manifest.as_slice(), b"\n"].concat());
-    assert_eq!(bench.delete(1, &recorded).await, PruneOutcome::Withheld);
-    assert_eq!(bench.repository.list(&cluster()).await.unwrap().ids.len(), 3);
-    bench.put(&key, &manifest);
-    assert_eq!(bench.delete(1, &recorded).await, PruneOutcome::Deleted);
+    let manifest = fixture.get(&key);
+    fixture.put(&key, &[manifest.as_slice(), b"\n"].concat());
+    assert_eq!(fixture.delete(1, &recorded).await, PruneOutcome::Withheld);
+    assert_eq!(fixture.repository.list(&cluster()).await.unwrap().ids.len(), 3);
+    fixture.put(&key, &manifest);
+    assert_eq!(fixture.delete(1, &recorded).await, PruneOutcome::Deleted);
 }
 
 #[tokio::test]
-async fn up_to_where_changes_were_deleted_is_told_as_long_as_their_history_is_there() {
-    const LONG: Duration = Duration::days(2);
-    let bench = Bench::new(0..1).await;
-    let repository = &bench.repository;
-    let [one, other] = [0, 1].map(|number| HistoryId { cluster_id: ClusterId(7), number });
-    for history in [one, other] {
+async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
+    const LONG_GRACE: Duration = Duration::days(2);
+    let fixture = Fixture::new(0..1).await;
+    let repository = &fixture.repository;
+    let [first, second] = [0, 1].map(|number| HistoryId { cluster_id: ClusterId(7), number });
+    for history in [first, second] {
         let record = HistoryRecord {
             format: STREAM_FORMAT,
             cluster: cluster(),
@@ -371,36 +413,41 @@ async fn up_to_where_changes_were_deleted_is_told_as_long_as_their_history_is_th
         };
         assert!(repository.begin_history(&record).await.unwrap());
     }
-    let note = async |history, until, second| {
-        let noted_at = time(1) + Duration::seconds(second);
+
+    let record_changes = async |history, until, seconds| {
+        let noted_at = time(1) + Duration::seconds(seconds);
         let extra = serde_json::Map::new();
         let changes = LedgerChanges { history, until: Revision(until), noted_at, extra };
         assert!(repository.record_old_changes(&cluster(), changes).await.unwrap());
     };
-    let told = async || {
+    let deleted_until = async || {
         let ledger = repository.ledger(&cluster()).await.unwrap();
-        [one, other].map(|history| ledger.changes_until(history).map(|until| until.0))
+        [first, second].map(|history| ledger.changes_until(history).map(|until| until.0))
     };
-    assert_eq!(told().await, [None, None]);
-    note(other, 5, 0).await;
+
+    assert_eq!(deleted_until().await, [None, None]);
+    record_changes(second, 5, 0).await;
     for hour in 1..=3 {
-        note(one, 10 * hour, hour).await;
+        record_changes(first, 10 * hour, hour).await;
     }
-    // An older prune ends later.
-    note(one, 4, 9).await;
-    assert_eq!((told().await, bench.sweep(LONG).await), ([Some(30), Some(5)], 0));
-    bench.age();
-    assert_eq!((bench.sweep(LONG).await, bench.pages().len()), (3, 2));
-    assert_eq!(told().await, [Some(30), Some(5)]);
-    // So many that say the same become one.
-    for second in 10..50 {
-        note(one, 30, second).await;
+
+    // A prune run that deleted fewer revisions finishes last.
+    record_changes(first, 4, 9).await;
+    assert_eq!((deleted_until().await, fixture.sweep(LONG_GRACE).await), ([Some(30), Some(5)], 0));
+    fixture.backdate_pages();
+    assert_eq!((fixture.sweep(LONG_GRACE).await, fixture.pages().len()), (3, 2));
+    assert_eq!(deleted_until().await, [Some(30), Some(5)]);
+
+    // Many pages with the same revision are merged into one.
+    for seconds in 10..50 {
+        record_changes(first, 30, seconds).await;
     }
-    bench.age();
-    bench.sweep(LONG).await;
-    assert_eq!((told().await, bench.pages().len()), ([Some(30), Some(5)], 1));
-    repository.delete_history(&cluster(), one).await.unwrap();
-    repository.delete_history(&cluster(), other).await.unwrap();
-    bench.age();
-    assert_eq!((bench.sweep(LONG).await, told().await), (1, [None; 2]));
+    fixture.backdate_pages();
+    fixture.sweep(LONG_GRACE).await;
+    assert_eq!((deleted_until().await, fixture.pages().len()), ([Some(30), Some(5)], 1));
+
+    repository.delete_history(&cluster(), first).await.unwrap();
+    repository.delete_history(&cluster(), second).await.unwrap();
+    fixture.backdate_pages();
+    assert_eq!((fixture.sweep(LONG_GRACE).await, deleted_until().await), (1, [None; 2]));
 }

@@ -1,6 +1,7 @@
-//! Goal: what a store says is not believed. Whatever kind of object it loses, cuts or changes while
-//! it says that it has it, whoever writes that object hears of it, and there is no snapshot that is
-//! not whole. Method: a table of all kinds of objects and all lies.
+//! Tests that writes are verified even when the storage backend reports success.
+//!
+//! If the backend drops, truncates or corrupts an object, the writer must get an error, and no
+//! incomplete snapshot may be listed. A table combines every kind of object with every fault.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,9 +21,9 @@ use etcdr_schemas::{AuditId, ClusterName, Diagnose, ExitCode, Hidden};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 
-/// What is written when an object of a kind is written.
+/// The operation that writes the object under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Act {
+enum Action {
     Init,
     Save,
     Hold,
@@ -32,71 +33,80 @@ enum Act {
     Pause,
 }
 
-/// What comes of a lie about it.
+/// The expected result of an operation whose write fails silently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    /// An error that names the store's fault, with the exit code of damage.
-    Said,
-    /// The snapshot stays, and is reported as kept by the store.
+    /// The operation returns an error that blames the backend, with the exit code for corruption.
+    CorruptionError,
+    /// The snapshot is not deleted, and is reported as withheld by the backend.
     Withheld,
 }
 
-/// Every kind of object: where it lies, what writes it, what a lie about it comes to.
-const KINDS: [(&str, &str, &str, Act, Outcome); 14] = [
-    ("repository", "etcdr.json", ".json", Act::Init, Outcome::Said),
-    ("image on its way", "/images/", ".part", Act::Save, Outcome::Said),
-    ("image", "/images/", ".age", Act::Save, Outcome::Said),
-    ("manifest", "/manifests/", ".json", Act::Save, Outcome::Said),
-    ("signature", "/manifests/", ".minisig", Act::Save, Outcome::Said),
-    ("hold", "/holds/", ".json", Act::Hold, Outcome::Said),
-    ("page of the ledger", "/pruned/", ".json", Act::Delete, Outcome::Said),
-    ("note of a deletion", "/deleted/", ".json", Act::Delete, Outcome::Withheld),
-    ("signature of that", "/deleted/", ".minisig", Act::Delete, Outcome::Withheld),
-    ("report", "/reports/", ".json", Act::Report, Outcome::Said),
-    ("signature of a report", "/reports/", ".minisig", Act::Report, Outcome::Said),
-    ("claim", "/claims/hourly/", ".json", Act::Claim, Outcome::Said),
-    ("claim of a cluster", "/claims/", "0000.json", Act::Claim, Outcome::Said),
-    ("pause", "/claims/_pause/", ".json", Act::Pause, Outcome::Said),
+/// Every kind of object: its description, a substring and the suffix of its key, the operation that
+/// writes it, and the expected outcome of a fault.
+const OBJECT_KINDS: [(&str, &str, &str, Action, Outcome); 14] = [
+    ("repository", "etcdr.json", ".json", Action::Init, Outcome::CorruptionError),
+    ("image on its way", "/images/", ".part", Action::Save, Outcome::CorruptionError),
+    ("image", "/images/", ".age", Action::Save, Outcome::CorruptionError),
+    ("manifest", "/manifests/", ".json", Action::Save, Outcome::CorruptionError),
+    ("signature", "/manifests/", ".minisig", Action::Save, Outcome::CorruptionError),
+    ("hold", "/holds/", ".json", Action::Hold, Outcome::CorruptionError),
+    ("page of the ledger", "/pruned/", ".json", Action::Delete, Outcome::CorruptionError),
+    ("note of a deletion", "/deleted/", ".json", Action::Delete, Outcome::Withheld),
+    ("signature of that", "/deleted/", ".minisig", Action::Delete, Outcome::Withheld),
+    ("report", "/reports/", ".json", Action::Report, Outcome::CorruptionError),
+    ("signature of a report", "/reports/", ".minisig", Action::Report, Outcome::CorruptionError),
+    ("claim", "/claims/hourly/", ".json", Action::Claim, Outcome::CorruptionError),
+    ("claim of a cluster", "/claims/", "0000.json", Action::Claim, Outcome::CorruptionError),
+    ("pause", "/claims/_pause/", ".json", Action::Pause, Outcome::CorruptionError),
 ];
 
-struct Bench {
+/// A repository with signed snapshots on a backend that can fail silently.
+struct Fixture {
     store: LyingStore,
     keys: Keys,
     signer: SigningKey,
     repository: Repository,
     /// The hour of the next save.
-    hour: AtomicU32,
+    next_hour: AtomicU32,
 }
 
-impl Bench {
-    /// A repository with one signed snapshot.
+impl Fixture {
+    /// Creates a repository with one signed snapshot.
     async fn new() -> Self {
-        let (store, keys) = (LyingStore::default(), Keys::new());
+        let store = LyingStore::default();
+        let keys = Keys::new();
         let repository = crate::support::init(Arc::new(store.clone()), &keys).await;
-        let (signer, public) = signing();
+        let (signer, public) = generate_signing_keys();
         let repository = repository.with_public_key(public);
         save(&repository, 1, &text(50_000), options(&keys), Some(&signer)).await.unwrap();
-        Self { store, keys, signer, repository, hour: AtomicU32::new(2) }
+        Self { store, keys, signer, repository, next_hour: AtomicU32::new(2) }
     }
 
-    async fn act(&self, act: Act) -> Result<Option<PruneOutcome>> {
-        let (repository, cluster) = (&self.repository, ClusterName::default());
+    /// Performs `action`. Returns the outcome of the deletion for [`Action::Delete`], and `None`
+    /// for other actions.
+    async fn perform(&self, action: Action) -> Result<Option<PruneOutcome>> {
+        let repository = &self.repository;
+        let cluster = ClusterName::default();
         let lineage = Lineage { name: cluster.clone(), cluster_id: None };
-        match act {
-            Act::Init => {
-                // Beside the first one: a store of its own.
-                let (info, at) = (info(&self.keys), Location::memory());
+
+        match action {
+            Action::Init => {
+                // Remove the existing repository's `etcdr.json`, so that the store can be
+                // initialized again.
+                let info = info(&self.keys);
+                let location = Location::memory();
                 self.store.inner.delete(&Path::from("etcdr.json")).await.unwrap();
                 let store = Arc::new(self.store.clone());
-                Repository::init_on(store, &at, patience(), info).await?;
+                Repository::init_on(store, &location, patience(), info).await?;
             }
-            Act::Save => {
+            Action::Save => {
                 let options = options(&self.keys);
-                let hour = self.hour.fetch_add(1, Ordering::Relaxed);
+                let hour = self.next_hour.fetch_add(1, Ordering::Relaxed);
                 save(repository, hour, &text(60_000), options, Some(&self.signer)).await?;
             }
-            Act::Hold => repository.hold(&cluster, &hold(1)).await?,
-            Act::Delete => {
+            Action::Hold => repository.hold(&cluster, &hold(1)).await?,
+            Action::Delete => {
                 let inventory = repository.inventory(&cluster).await?;
                 let deletions = vec![(id(1), "a test".to_owned())];
                 let recorded = repository
@@ -106,16 +116,19 @@ impl Bench {
                     repository.delete_snapshot(&cluster, &id(1), &recorded, time(9), true).await?;
                 return Ok(Some(outcome));
             }
-            Act::Report => {
+            Action::Report => {
                 let name = AuditReportName { audit: AuditId::new(time(3), 7), sequence: 1 };
                 let json = Bytes::from_static(b"{\"report\":1}\n");
                 repository.write_report(&cluster, name, json, Some(&self.signer)).await?;
             }
-            Act::Claim => {
+            Action::Claim => {
                 let slot = Slot { lineage, schedule: "hourly".to_owned(), tick: time(4) };
-                assert!(repository.write_claim(&slot, 0, &claim()).await?, "nobody else is here");
+                assert!(
+                    repository.write_claim(&slot, 0, &claim_record()).await?,
+                    "nobody else is here"
+                );
             }
-            Act::Pause => {
+            Action::Pause => {
                 let record = PauseRecord {
                     instance: "me".to_owned(),
                     agent: "a".to_owned(),
@@ -128,11 +141,11 @@ impl Bench {
         Ok(None)
     }
 
-    /// Nothing that is listed is not whole.
-    async fn assert_sound(&self, listed: usize, context: &str) {
+    /// Asserts that exactly `expected_count` snapshots are listed, and that all are intact.
+    async fn assert_snapshots_intact(&self, expected_count: usize, context: &str) {
         let cluster = ClusterName::default();
         let ids = self.repository.list(&cluster).await.unwrap().ids;
-        assert_eq!(ids.len(), listed, "{context}");
+        assert_eq!(ids.len(), expected_count, "{context}");
         for id in ids {
             let loaded = self.repository.manifest(&cluster, &id).await.unwrap();
             self.repository.verify_object(&loaded.manifest.image, &Hidden).await.unwrap();
@@ -140,13 +153,13 @@ impl Bench {
     }
 }
 
-fn signing() -> (SigningKey, PublicKey) {
+fn generate_signing_keys() -> (SigningKey, PublicKey) {
     let pair = etcdr_repository::sign::generate().unwrap();
     let public = PublicKey::parse(&pair.public_file, "test").unwrap();
     (SigningKey::parse(&pair.secret_file, "test").unwrap(), public)
 }
 
-fn claim() -> ClaimRecord {
+fn claim_record() -> ClaimRecord {
     ClaimRecord {
         instance: "me".to_owned(),
         agent: "a".to_owned(),
@@ -157,119 +170,131 @@ fn claim() -> ClaimRecord {
 }
 
 #[track_caller]
-fn assert_said(error: &Error, context: &str) {
+fn assert_corruption_error(error: &Error, context: &str) {
     assert_eq!(error.exit_code(), ExitCode::Damaged, "{context}: {error}");
-    let images = matches!(
+    let is_image_error = matches!(
         error,
         Error::ImageMissing { .. } | Error::SizeMismatch { .. } | Error::DigestMismatch { .. }
     );
-    let small = error.store_fault() == Some(StoreFault::NotAsWritten);
-    assert!(images || small, "{context}: {error}");
+    let is_write_mismatch = error.store_fault() == Some(StoreFault::NotAsWritten);
+    assert!(is_image_error || is_write_mismatch, "{context}: {error}");
     assert!(error.to_string().len() < 300, "{context}: {error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_write_counts_before_it_was_read_again() {
-    for (name, part, end, act, outcome) in KINDS {
-        for lie in Lie::OF_WRITES {
-            let (bench, context) = (Bench::new().await, format!("{lie:?} of {name}"));
-            bench.store.lie(lie, part, end);
-            let acted = bench.act(act).await;
-            assert!(bench.store.repent() > 0, "{context}: nothing was written");
-            match (outcome, acted) {
-                (Outcome::Said, Err(error)) => assert_said(&error, &context),
+async fn every_write_is_verified_by_reading_it_back() {
+    for (name, substring, suffix, action, outcome) in OBJECT_KINDS {
+        for fault in Lie::OF_WRITES {
+            let fixture = Fixture::new().await;
+            let context = format!("{fault:?} of {name}");
+
+            fixture.store.lie(fault, substring, suffix);
+            let result = fixture.perform(action).await;
+            assert!(fixture.store.repent() > 0, "{context}: nothing was written");
+            match (outcome, result) {
+                (Outcome::CorruptionError, Err(error)) => assert_corruption_error(&error, &context),
                 (Outcome::Withheld, Ok(Some(PruneOutcome::Withheld))) => {}
                 (_, other) => panic!("{context}: {other:?}"),
             }
-            if act != Act::Init {
-                bench.assert_sound(1, &context).await;
-                // The store is honest again: the same work succeeds, whatever lies there.
-                let again = match act {
-                    // Its number is taken, as far as anybody can see.
-                    Act::Claim | Act::Pause if lie != Lie::Swallow => continue,
-                    // No two signatures are equal, and that of the first is there.
-                    Act::Report => continue,
-                    _ => bench.act(act).await,
+
+            if action != Action::Init {
+                fixture.assert_snapshots_intact(1, &context).await;
+
+                // With the fault removed, the same action succeeds despite any leftover objects.
+                let retry = match action {
+                    // The corrupt object already occupies this sequence number.
+                    Action::Claim | Action::Pause if fault != Lie::Swallow => continue,
+                    // No two signatures are equal, and the first attempt's signature already
+                    // exists.
+                    Action::Report => continue,
+                    _ => fixture.perform(action).await,
                 };
-                again.unwrap_or_else(|error| panic!("{context}, again: {error}"));
+                retry.unwrap_or_else(|error| panic!("{context}, again: {error}"));
             }
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_save_that_failed_leaves_nothing_under_manifests() {
-    for end in [".json", ".minisig"] {
-        for lie in Lie::OF_WRITES {
-            let bench = Bench::new().await;
-            let before = keys_in(&*bench.store.inner).await;
-            bench.store.lie(lie, "/manifests/", end);
-            bench.act(Act::Save).await.unwrap_err();
-            bench.store.repent();
-            let mut left = keys_in(&*bench.store.inner).await;
-            // An image and the list of its pieces are orphans, which a sweep deletes.
-            let image = |key: &str| key.contains("/images/") || key.contains("/pieces/");
-            left.retain(|key| !before.contains(key) && !image(key));
-            // A signature of nothing is an orphan, which a sweep deletes.
-            let signature = left.iter().all(|key| key.ends_with(".minisig"));
-            assert!(left.is_empty() || (signature && end == ".minisig"), "{lie:?}: {left:?}");
+async fn failed_save_leaves_no_manifest() {
+    for suffix in [".json", ".minisig"] {
+        for fault in Lie::OF_WRITES {
+            let fixture = Fixture::new().await;
+            let before = keys_in(&*fixture.store.inner).await;
+            fixture.store.lie(fault, "/manifests/", suffix);
+            fixture.perform(Action::Save).await.unwrap_err();
+            fixture.store.repent();
+
+            let mut remaining = keys_in(&*fixture.store.inner).await;
+            // Snapshot data and its chunk checksums are orphans, which garbage collection deletes.
+            let is_image_key = |key: &str| key.contains("/images/") || key.contains("/pieces/");
+            remaining.retain(|key| !before.contains(key) && !is_image_key(key));
+            // A signature without a manifest is also an orphan.
+            let only_signatures = remaining.iter().all(|key| key.ends_with(".minisig"));
+            assert!(
+                remaining.is_empty() || (only_signatures && suffix == ".minisig"),
+                "{fault:?}: {remaining:?}"
+            );
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_kept_is_not_called_deleted() {
+async fn ignored_delete_is_not_reported_as_deleted() {
     let cluster = ClusterName::default();
-    let bench = Bench::new().await;
-    bench.store.lie(Lie::Keep, "/manifests/", ".json");
-    assert_eq!(bench.act(Act::Delete).await.unwrap(), Some(PruneOutcome::Withheld));
-    assert!(bench.store.repent() > 0);
-    bench.assert_sound(1, "a manifest that is kept").await;
-    let left = keys_in(&*bench.store.inner).await;
-    assert!(left.iter().all(|key| !key.contains("/deleted/")), "{left:?}");
+    let fixture = Fixture::new().await;
+    fixture.store.lie(Lie::Keep, "/manifests/", ".json");
+    assert_eq!(fixture.perform(Action::Delete).await.unwrap(), Some(PruneOutcome::Withheld));
+    assert!(fixture.store.repent() > 0);
+    fixture.assert_snapshots_intact(1, "a manifest that is kept").await;
+    let remaining = keys_in(&*fixture.store.inner).await;
+    assert!(remaining.iter().all(|key| !key.contains("/deleted/")), "{remaining:?}");
 
-    bench.act(Act::Hold).await.unwrap();
-    bench.store.lie(Lie::Keep, "/holds/", "");
-    let error = bench.repository.release(&cluster, &id(1)).await.unwrap_err();
-    assert_said(&error, "a hold that is kept");
-    bench.store.repent();
-    assert!(bench.repository.release(&cluster, &id(1)).await.unwrap());
+    fixture.perform(Action::Hold).await.unwrap();
+    fixture.store.lie(Lie::Keep, "/holds/", "");
+    let error = fixture.repository.release(&cluster, &id(1)).await.unwrap_err();
+    assert_corruption_error(&error, "a hold that is kept");
+    fixture.store.repent();
+    assert!(fixture.repository.release(&cluster, &id(1)).await.unwrap());
 
-    assert_eq!(bench.act(Act::Delete).await.unwrap(), Some(PruneOutcome::Deleted));
-    let inventory = bench.repository.inventory(&cluster).await.unwrap();
+    assert_eq!(fixture.perform(Action::Delete).await.unwrap(), Some(PruneOutcome::Deleted));
+    let inventory = fixture.repository.inventory(&cluster).await.unwrap();
     let now = time(24 * 365);
     let options = SweepOptions { now, age: Duration::zero(), dry_run: false };
-    bench.store.lie(Lie::Keep, "/images/", "");
-    let swept = bench.repository.sweep(&cluster, &inventory, options).await.unwrap();
-    assert!(bench.store.repent() > 0);
+    fixture.store.lie(Lie::Keep, "/images/", "");
+    let swept = fixture.repository.sweep(&cluster, &inventory, options).await.unwrap();
+    assert!(fixture.store.repent() > 0);
     assert_eq!((swept.withheld, swept.objects.len()), (1, swept.objects.len()), "{swept:?}");
-    assert!(swept.objects.iter().any(|one| one.outcome == Some(PruneOutcome::Withheld)));
+    assert!(swept.objects.iter().any(|object| object.outcome == Some(PruneOutcome::Withheld)));
 }
 
-/// The store takes the manifest, gives another one back, and does not let it go: nobody can say
-/// whether there is a snapshot, and so nobody does.
+/// The manifest is written, but the backend then denies both reading it back and deleting it. The
+/// error must not claim that the snapshot exists or that it does not.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_taken_back_is_not_called_unwritten() {
-    let bench = Bench::new().await;
-    let store = crate::support::fault::FaultStore::new(Arc::new(bench.store.clone()));
-    let (shared, at) = (Arc::new(store.clone()), Location::memory());
-    let repository = Repository::open_on(shared, &at, patience()).await.unwrap();
-    let saved = |hour| {
-        let options = options(&bench.keys);
+async fn commit_that_cannot_be_rolled_back_is_reported_as_uncertain() {
+    let fixture = Fixture::new().await;
+    let store = crate::support::fault::FaultStore::new(Arc::new(fixture.store.clone()));
+    let shared = Arc::new(store.clone());
+    let location = Location::memory();
+    let repository = Repository::open_on(shared, &location, patience()).await.unwrap();
+    let save_at_hour = |hour| {
+        let options = options(&fixture.keys);
         let repository = repository.clone();
         async move { save(&repository, hour, &text(9_000), options, None).await }
     };
-    saved(5).await.unwrap();
+    save_at_hour(5).await.unwrap();
+
     let operations = {
         store.set(None);
-        saved(6).await.unwrap();
+        save_at_hour(6).await.unwrap();
         store.operations()
     };
-    // The last operation is the read of the manifest, after one more of the manifests before it;
-    // those that follow are the attempts to take it back.
-    let (how, from) = (crate::support::fault::How::Denied, operations);
-    store.set(Some(crate::support::fault::Fault { from, to: u64::MAX, how }));
-    let error = saved(7).await.unwrap_err();
+
+    // The last operation of a save reads the manifest back. This save also reads one more earlier
+    // manifest than the previous save did. All later operations are attempts to roll back.
+    let mode = crate::support::fault::How::Denied;
+    store.set(Some(crate::support::fault::Fault { from: operations, to: u64::MAX, how: mode }));
+    let error = save_at_hour(7).await.unwrap_err();
     assert!(matches!(error, Error::CommitUnsure { .. }), "{error:?}");
     assert!(error.diagnosis().safe.contains("appears in the snapshot list"));
 }

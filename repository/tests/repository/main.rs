@@ -1,5 +1,6 @@
-//! The repository against real object-store protocols, honest and lying: one program, because each
-//! takes its time to link.
+//! Integration tests of the repository against working and faulty storage backends.
+//!
+//! All tests are in one binary, because linking each additional binary is slow.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod conditions;

@@ -1,4 +1,5 @@
-//! Every byte of an image is checked before age or zstd see it, and what they are given is bounded.
+//! Tests that every byte of snapshot data is verified before age or zstd parses it, and that their
+//! input is bounded.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,25 +14,28 @@ use object_store::path::Path;
 
 const MIB: usize = 1 << 20;
 
-struct Bench {
+/// An in-memory repository with direct access to its objects.
+struct Fixture {
     store: Arc<InMemory>,
     repository: Repository,
     keys: Keys,
 }
 
-impl Bench {
+impl Fixture {
     async fn new() -> Self {
-        let (store, keys) = (Arc::new(InMemory::new()), Keys::new());
+        let store = Arc::new(InMemory::new());
+        let keys = Keys::new();
         let repository = init(store.clone(), &keys).await;
         Self { store, repository, keys }
     }
 
-    /// An image of three pieces and, where it is encrypted, a header.
+    /// Saves a snapshot of three chunks, plus an age header if `encrypted`. Returns its description
+    /// and plaintext.
     async fn save(&self, hour: u32, encrypted: bool) -> (Image, Vec<u8>) {
         let data = noise(9 * MIB, hour);
         let recipients = encrypted.then(|| self.keys.recipients.clone());
-        let seal = SealOptions { level: 1, ..SealOptions::new(recipients) };
-        let saved = save(&self.repository, hour, &data, seal, None).await.unwrap();
+        let seal_options = SealOptions { level: 1, ..SealOptions::new(recipients) };
+        let saved = save(&self.repository, hour, &data, seal_options, None).await.unwrap();
         (saved.image, data)
     }
 
@@ -40,124 +44,140 @@ impl Bench {
     }
 
     async fn get(&self, key: &str) -> Vec<u8> {
-        let got = self.store.get(&Path::from(key)).await.unwrap();
-        got.bytes().await.unwrap().to_vec()
+        let object = self.store.get(&Path::from(key)).await.unwrap();
+        object.bytes().await.unwrap().to_vec()
     }
 
-    /// All plain bytes, or the first error: in order, and at random.
+    /// Reads the plaintext both sequentially and with random access, and asserts that both return
+    /// the same bytes or the same error.
     async fn read(&self, image: &Image) -> Result<Vec<u8>, String> {
         let opened = self.repository.open_image(image, &self.keys.identities).await;
         let opened = opened.map_err(|error| error.to_string())?;
-        let (found, error) = drain(&opened).await;
+        let (sequential, error) = drain(&opened).await;
+
         let random = opened.random();
-        let pieces = move || {
-            let mut all = vec![0; usize::try_from(random.size()).unwrap()];
-            let mut parts = all.chunks_mut(777_777).enumerate();
-            parts.try_for_each(|(n, part)| random.read_exact_at(part, n as u64 * 777_777))?;
-            std::io::Result::Ok(all)
+        let read_randomly = move || {
+            let mut bytes = vec![0; usize::try_from(random.size()).unwrap()];
+            let mut parts = bytes.chunks_mut(777_777).enumerate();
+            parts
+                .try_for_each(|(index, part)| random.read_exact_at(part, index as u64 * 777_777))?;
+            std::io::Result::Ok(bytes)
         };
-        match (error, tokio::task::spawn_blocking(pieces).await.unwrap()) {
-            (None, Ok(all)) => {
-                assert!(all == found, "the two ways of reading differ");
-                Ok(all)
+
+        match (error, tokio::task::spawn_blocking(read_randomly).await.unwrap()) {
+            (None, Ok(bytes)) => {
+                assert!(bytes == sequential, "the two ways of reading differ");
+                Ok(bytes)
             }
-            (Some(error), Err(at_random)) => {
-                assert_eq!(error, at_random.to_string());
+            (Some(error), Err(random_result)) => {
+                assert_eq!(error, random_result.to_string());
                 Err(error)
             }
-            (error, at_random) => panic!("{error:?}, and at random {:?}", at_random.map(drop)),
+            (error, random_result) => {
+                panic!("{error:?}, and at random {:?}", random_result.map(drop))
+            }
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_piece_is_refused_before_anything_parses_it() {
-    let bench = Bench::new().await;
+async fn corrupt_chunk_is_rejected_before_parsing() {
+    let fixture = Fixture::new().await;
     for (hour, encrypted) in [(0, true), (1, false)] {
-        let (image, data) = bench.save(hour, encrypted).await;
-        let good = bench.get(&image.key).await;
-        let header = usize::try_from(image.pieces.as_ref().unwrap().header_size).unwrap();
-        assert_eq!(header > 0, encrypted);
-        assert!(bench.read(&image).await.unwrap() == data);
-        // The header, each piece, and the borders between them.
-        let borders = (0..3).map(|n| header + n * 4 * MIB);
-        let places = borders.clone().chain(borders.map(|at| at.saturating_sub(1)));
-        for at in places.chain([header + 6 * MIB, good.len() - 1]) {
+        let (image, data) = fixture.save(hour, encrypted).await;
+        let good = fixture.get(&image.key).await;
+        let header_size = usize::try_from(image.pieces.as_ref().unwrap().header_size).unwrap();
+        assert_eq!(header_size > 0, encrypted);
+        assert!(fixture.read(&image).await.unwrap() == data);
+
+        // Corrupt the header, each chunk, and both sides of each chunk boundary.
+        let boundaries = (0..3).map(|n| header_size + n * 4 * MIB);
+        let offsets = boundaries.clone().chain(boundaries.map(|offset| offset.saturating_sub(1)));
+        for offset in offsets.chain([header_size + 6 * MIB, good.len() - 1]) {
             let mut bad = good.clone();
-            bad[at] ^= 1;
-            bench.put(&image.key, bad).await;
-            let error = bench.read(&image).await.unwrap_err();
-            assert!(error.contains("checksum mismatch in a chunk"), "byte {at}: {error}");
+            bad[offset] ^= 1;
+            fixture.put(&image.key, bad).await;
+            let error = fixture.read(&image).await.unwrap_err();
+            assert!(error.contains("checksum mismatch in a chunk"), "byte {offset}: {error}");
         }
-        bench.put(&image.key, good).await;
+        fixture.put(&image.key, good).await;
     }
 }
 
-/// Whoever lost the list, or has another one, can restore all the same; but nothing that the
-/// manifest does not vouch for is parsed then, either.
+/// A snapshot remains restorable if its chunk checksums are missing or corrupt. Even then, no data
+/// is parsed until it has been verified against the manifest.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_its_list_an_image_is_checked_as_a_whole_first() {
-    let bench = Bench::new().await;
-    let (image, data) = bench.save(0, true).await;
+async fn image_without_chunk_checksums_is_verified_as_a_whole_first() {
+    let fixture = Fixture::new().await;
+    let (image, data) = fixture.save(0, true).await;
     let list = image.pieces.clone().unwrap();
-    let (text, good) = (bench.get(&list.key).await, bench.get(&image.key).await);
-    let mut flipped = text.clone();
+    let good_list = fixture.get(&list.key).await;
+    let good = fixture.get(&image.key).await;
+
+    let mut flipped = good_list.clone();
     flipped[100] ^= 1;
-    let spoilt = [None, Some(Vec::new()), Some(text[..80].to_vec()), Some(flipped)];
-    for (number, spoilt) in spoilt.into_iter().enumerate() {
-        match spoilt {
-            None => delete(&bench, &list.key).await,
-            Some(bytes) => bench.put(&list.key, bytes).await,
+    let bad_lists = [None, Some(Vec::new()), Some(good_list[..80].to_vec()), Some(flipped)];
+    for (number, bad_list) in bad_lists.into_iter().enumerate() {
+        match bad_list {
+            None => delete(&fixture, &list.key).await,
+            Some(bytes) => fixture.put(&list.key, bytes).await,
         }
-        let lost = bench.repository.verify_object(&image, &Hidden).await.unwrap();
-        assert!(lost.is_some(), "{number}");
-        assert!(bench.read(&image).await.unwrap() == data, "{number}");
+        let list_problem = fixture.repository.verify_object(&image, &Hidden).await.unwrap();
+        assert!(list_problem.is_some(), "{number}");
+        assert!(fixture.read(&image).await.unwrap() == data, "{number}");
+
         let mut bad = good.clone();
         bad[5 * MIB] ^= 1;
-        bench.put(&image.key, bad).await;
-        let refused = bench.repository.open_image(&image, &bench.keys.identities).await;
-        assert!(matches!(refused, Err(Error::DigestMismatch { .. })), "{number}");
-        bench.put(&image.key, good.clone()).await;
+        fixture.put(&image.key, bad).await;
+        let result = fixture.repository.open_image(&image, &fixture.keys.identities).await;
+        assert!(matches!(result, Err(Error::DigestMismatch { .. })), "{number}");
+        fixture.put(&image.key, good.clone()).await;
     }
-    bench.put(&list.key, text).await;
-    assert!(bench.repository.verify_object(&image, &Hidden).await.unwrap().is_none());
+
+    fixture.put(&list.key, good_list).await;
+    assert!(fixture.repository.verify_object(&image, &Hidden).await.unwrap().is_none());
 }
 
-/// "None of the identities opens it" would send somebody to look for a key that does not exist.
+/// A wrong-key error would make the operator search for a decryption key that does not exist.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_for_another_key_in_the_place_of_one_is_damage() {
-    let bench = Bench::new().await;
-    let (image, _) = bench.save(0, true).await;
+async fn image_replaced_by_one_for_another_key_is_reported_as_corruption() {
+    let fixture = Fixture::new().await;
+    let (image, _) = fixture.save(0, true).await;
+
     let keys = Keys::new();
-    let seal = SealOptions { level: 1, ..SealOptions::new(Some(keys.recipients.clone())) };
-    let other = save(&bench.repository, 1, &noise(9 * MIB, 1), seal, None).await.unwrap().image;
-    bench.put(&image.key, bench.get(&other.key).await).await;
-    // The size tells nothing where it is the same.
+    let seal_options = SealOptions { level: 1, ..SealOptions::new(Some(keys.recipients.clone())) };
+    let other =
+        save(&fixture.repository, 1, &noise(9 * MIB, 1), seal_options, None).await.unwrap().image;
+    fixture.put(&image.key, fixture.get(&other.key).await).await;
+
+    // The replacement must also be detected if the stored size matches the manifest.
     let replaced = Image { stored_size: other.stored_size, ..image.clone() };
-    let before_lists = Image { pieces: None, ..replaced.clone() };
-    for (number, image) in [image, replaced, before_lists].iter().enumerate() {
-        let error = bench.repository.open_image(image, &bench.keys.identities).await;
+    let without_checksums = Image { pieces: None, ..replaced.clone() };
+    for (number, image) in [image, replaced, without_checksums].iter().enumerate() {
+        let error = fixture.repository.open_image(image, &fixture.keys.identities).await;
         let error = error.map(drop).unwrap_err();
         assert_eq!(error.exit_code(), ExitCode::Damaged, "{number}: {error}");
     }
-    // One that is whole, and for others.
-    let error = bench.repository.open_image(&other, &bench.keys.identities).await;
+
+    // An intact image that is encrypted to another key does cause a wrong-key error.
+    let error = fixture.repository.open_image(&other, &fixture.keys.identities).await;
     assert!(matches!(error.map(drop), Err(Error::WrongIdentity { .. })));
-    let before_lists = Image { pieces: None, ..other };
-    let error = bench.repository.open_image(&before_lists, &bench.keys.identities).await;
+    let without_checksums = Image { pieces: None, ..other };
+    let error = fixture.repository.open_image(&without_checksums, &fixture.keys.identities).await;
     assert!(matches!(error.map(drop), Err(Error::WrongIdentity { .. })));
 }
 
-async fn delete(bench: &Bench, key: &str) {
-    bench.store.delete(&Path::from(key)).await.unwrap();
+async fn delete(fixture: &Fixture, key: &str) {
+    fixture.store.delete(&Path::from(key)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_that_lies_about_its_pieces_is_refused() {
-    let bench = Bench::new().await;
-    let (image, _) = bench.save(0, true).await;
-    let (other, _) = bench.save(1, true).await;
-    let lies: [fn(&mut PieceList); 6] = [
+async fn manifest_with_tampered_chunk_fields_is_rejected() {
+    let fixture = Fixture::new().await;
+    let (image, _) = fixture.save(0, true).await;
+    let (other, _) = fixture.save(1, true).await;
+
+    let changes: [fn(&mut PieceList); 6] = [
         |list| list.header_size += 1,
         |list| list.header_size = 0,
         |list| list.header_size = u64::MAX,
@@ -165,47 +185,57 @@ async fn a_manifest_that_lies_about_its_pieces_is_refused() {
         |list| list.size = u64::MAX,
         |list| list.key = "default/images/x".to_owned(),
     ];
-    for (number, lie) in lies.into_iter().enumerate() {
-        let mut lying = image.clone();
-        lie(lying.pieces.as_mut().unwrap());
-        assert!(bench.read(&lying).await.is_err(), "lie {number}");
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut tampered = image.clone();
+        change(tampered.pieces.as_mut().unwrap());
+        assert!(fixture.read(&tampered).await.is_err(), "lie {number}");
     }
-    // The list of another snapshot: a reader of this manifest would lose it with the other one.
+
+    // A manifest must not reference another snapshot's chunk checksums, which would be deleted with
+    // that snapshot.
     let key = layout::manifest(&ClusterName::default(), &id(0)).to_string();
-    let (own, others) = (image.pieces.unwrap().key, other.pieces.unwrap().key);
-    let manifest = String::from_utf8(bench.get(&key).await).unwrap();
-    bench.put(&key, manifest.replace(&own, &others).into_bytes()).await;
-    let error = bench.repository.manifest(&ClusterName::default(), &id(0)).await.unwrap_err();
+    let own_key = image.pieces.unwrap().key;
+    let other_key = other.pieces.unwrap().key;
+    let manifest = String::from_utf8(fixture.get(&key).await).unwrap();
+    fixture.put(&key, manifest.replace(&own_key, &other_key).into_bytes()).await;
+    let error = fixture.repository.manifest(&ClusterName::default(), &id(0)).await.unwrap_err();
     assert!(error.to_string().contains("chunk checksums of another snapshot"), "{error}");
 }
 
-/// A header of 1 MB with 9,000 recipients took age minutes, deaf to every signal.
+/// Without a limit, age takes minutes to process a 1 MB header with 9,000 recipients, and cannot be
+/// interrupted by a signal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_huge_age_header_costs_nothing() {
-    let bench = Bench::new().await;
-    let (image, _) = bench.save(0, true).await;
-    let good = bench.get(&image.key).await;
-    let header = usize::try_from(image.pieces.as_ref().unwrap().header_size).unwrap();
-    let last_line = good[..header].windows(5).position(|five| five == b"\n--- ").unwrap() + 1;
-    let long = format!("-> X25519 {}\n{}\n", "A".repeat(43), "A".repeat(43));
-    let many = [
-        // Larger than any that is read, without an end, and as many as fit.
-        long.repeat(9_000),
+async fn huge_age_header_is_rejected_quickly() {
+    let fixture = Fixture::new().await;
+    let (image, _) = fixture.save(0, true).await;
+
+    let good = fixture.get(&image.key).await;
+    let header_size = usize::try_from(image.pieces.as_ref().unwrap().header_size).unwrap();
+    let last_line =
+        good[..header_size].windows(5).position(|window| window == b"\n--- ").unwrap() + 1;
+    let x25519_stanza = format!("-> X25519 {}\n{}\n", "A".repeat(43), "A".repeat(43));
+    let cases = [
+        // Two headers that exceed the size limit, and two with as many stanzas as fit within it.
+        x25519_stanza.repeat(9_000),
         "-> a\n\n".repeat(200_000),
         "-> a\n\n".repeat(21_000),
-        long.repeat(1_300),
+        x25519_stanza.repeat(1_300),
     ];
-    for (number, stanzas) in many.into_iter().enumerate() {
+
+    for (number, stanzas) in cases.into_iter().enumerate() {
         let stanzas = stanzas.as_bytes();
         let bad = [&good[..last_line], stanzas, &good[last_line..]].concat();
-        // Its manifest is unsigned, or was written by 0.1, and vouches for it.
-        let mut lying = image.clone();
-        (lying.stored_size, lying.stored_sha256) = (bad.len() as u64, Sha256Digest::of(&bad));
-        lying.pieces = None;
-        bench.put(&image.key, bad).await;
-        let began = Instant::now();
-        assert!(bench.read(&lying).await.is_err(), "{number}");
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(5), "{number}: {took:?}");
+        // The manifest matches the forged image. This is possible if it is unsigned or was written
+        // by etcdr 0.1.
+        let mut tampered = image.clone();
+        tampered.stored_size = bad.len() as u64;
+        tampered.stored_sha256 = Sha256Digest::of(&bad);
+        tampered.pieces = None;
+        fixture.put(&image.key, bad).await;
+
+        let started_at = Instant::now();
+        assert!(fixture.read(&tampered).await.is_err(), "{number}");
+        let elapsed = started_at.elapsed();
+        assert!(elapsed < Duration::from_secs(5), "{number}: {elapsed:?}");
     }
 }

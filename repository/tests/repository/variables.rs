@@ -1,5 +1,5 @@
-//! Whatever the variables of a store hold, the answer is an error that names what is wrong, and
-//! never a panic.
+//! Tests that invalid values in a backend's environment variables cause errors, never panics, and
+//! that metadata services are queried only as a last resort.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use etcdr_repository::{Error, Location, Repository, StoreOptions};
 
-/// Every variable that a store knows, with a value that it takes.
+/// Every environment variable that a storage backend reads, with a valid value.
 const VARIABLES: &[(&str, &str)] = &[
     ("AWS_ACCESS_KEY_ID", "key"),
     ("AWS_SECRET_ACCESS_KEY", "secret"),
@@ -61,8 +61,8 @@ const VARIABLES: &[(&str, &str)] = &[
     ("AZURE_MSI_ENDPOINT", "http://127.0.0.1:1"),
 ];
 
-/// Values that somebody has had in a variable, or might.
-const VALUES: &[&str] = &[
+/// Malformed or unusual values that a variable might contain.
+const UNUSUAL_VALUES: &[&str] = &[
     "",
     " ",
     "\n",
@@ -91,8 +91,9 @@ const VALUES: &[&str] = &[
     "{\"a\": 1}",
 ];
 
-/// Enough of a store that one variable more decides.
-fn base(scheme: &str) -> Vec<(String, String)> {
+/// Returns a minimal configuration for `scheme`, so that the variable under test determines the
+/// result.
+fn base_variables(scheme: &str) -> Vec<(String, String)> {
     let variables: &[(&str, &str)] = match scheme {
         "s3" => &[
             ("AWS_ACCESS_KEY_ID", "key"),
@@ -111,23 +112,25 @@ fn base(scheme: &str) -> Vec<(String, String)> {
     variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-/// Whether the library would ask an address of its own choice: that of a cloud, or of a container's
-/// host.
-fn leaves_this_machine(name: &str, value: &str, alone: bool) -> bool {
-    let address = ["AWS_ENDPOINT_URL", "AZURE_STORAGE_ENDPOINT", "GOOGLE_BASE_URL"];
-    let decides = address.contains(&name) || name == "GOOGLE_SKIP_SIGNATURE";
-    (decides && !alone && value.trim().is_empty())
-        || (alone && name == "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
+/// Returns `true` if the client library would fall back to a built-in address, such as a cloud
+/// endpoint or a container's credential service.
+fn would_contact_external_host(name: &str, value: &str, without_base: bool) -> bool {
+    let endpoint_variables = ["AWS_ENDPOINT_URL", "AZURE_STORAGE_ENDPOINT", "GOOGLE_BASE_URL"];
+    let selects_endpoint = endpoint_variables.contains(&name) || name == "GOOGLE_SKIP_SIGNATURE";
+    (selects_endpoint && !without_base && value.trim().is_empty())
+        || (without_base && name == "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
 }
 
-async fn tried(scheme: &str, name: &str, value: &str, alone: bool) -> Error {
-    let mut variables = if alone { Vec::new() } else { base(scheme) };
+/// Opens a repository with one variable set to `value`, and returns the resulting error.
+async fn open_with_variable(scheme: &str, name: &str, value: &str, without_base: bool) -> Error {
+    let mut variables = if without_base { Vec::new() } else { base_variables(scheme) };
     variables.retain(|(other, _)| other != name);
     variables.push((name.to_owned(), value.to_owned()));
-    if alone {
+    if without_base {
         variables.push(("AWS_METADATA_ENDPOINT".to_owned(), "http://127.0.0.1:1".to_owned()));
         variables.push(("AWS_ENDPOINT_URL".to_owned(), "http://127.0.0.1:1".to_owned()));
     }
+
     let options = StoreOptions { retries: 0, ..StoreOptions::from_variables(variables) };
     let location: Location = format!("{scheme}://bucket/prefix").parse().unwrap();
     Repository::open(&location, &options).await.expect_err("nobody listens at port 1")
@@ -135,25 +138,28 @@ async fn tried(scheme: &str, name: &str, value: &str, alone: bool) -> Error {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: exhaustive loop"]
-async fn no_value_of_any_variable_is_a_panic() {
+async fn no_variable_value_causes_a_panic() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
+
     let mut panicked = Vec::new();
-    for (name, usual) in VARIABLES {
+    for (name, valid_value) in VARIABLES {
         let scheme = match &name[..3] {
             "AWS" => "s3",
             "GOO" => "gs",
             _ => "az",
         };
-        // Without other credentials only S3 is asked: the others would search the network for some.
-        for alone in [false, true].into_iter().take(if scheme == "s3" { 2 } else { 1 }) {
-            for value in VALUES.iter().chain([usual]) {
-                if leaves_this_machine(name, value, alone) {
+        // Only S3 is tested without credentials, because the other backends would search the
+        // network for them.
+        for without_base in [false, true].into_iter().take(if scheme == "s3" { 2 } else { 1 }) {
+            for value in UNUSUAL_VALUES.iter().chain([valid_value]) {
+                if would_contact_external_host(name, value, without_base) {
                     continue;
                 }
-                let run = AssertUnwindSafe(tried(scheme, name, value, alone));
-                let error = futures_util::FutureExt::catch_unwind(run).await;
-                match error {
+                let attempt =
+                    AssertUnwindSafe(open_with_variable(scheme, name, value, without_base));
+                let result = futures_util::FutureExt::catch_unwind(attempt).await;
+                match result {
                     Err(_) => panicked.push(format!("{name}={value:?}: out of the library")),
                     Ok(Error::Panicked { what }) => {
                         panicked.push(format!("{name}={value:?}: {what}"));
@@ -166,32 +172,36 @@ async fn no_value_of_any_variable_is_a_panic() {
             }
         }
     }
+
     std::panic::set_hook(hook);
     assert!(panicked.is_empty(), "{panicked:#?}");
 }
 
-/// A server that refuses everything and writes down what it is asked for.
-fn recorder() -> (String, Arc<Mutex<Vec<String>>>) {
+/// Starts a server that responds to every request with 404. Returns its URL and the request lines
+/// that it receives.
+fn start_recording_server() -> (String, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
-    let asked: Arc<Mutex<Vec<String>>> = Arc::default();
-    let seen = Arc::clone(&asked);
+    let requests: Arc<Mutex<Vec<String>>> = Arc::default();
+    let recorded = Arc::clone(&requests);
+
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let mut head = [0; 4096];
             let read = stream.read(&mut head).unwrap_or(0);
             let head = String::from_utf8_lossy(&head[..read]);
-            seen.lock().unwrap().push(head.lines().next().unwrap_or_default().to_owned());
-            let answer = "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-            let _ = stream.write_all(answer.as_bytes());
+            recorded.lock().unwrap().push(head.lines().next().unwrap_or_default().to_owned());
+            let response =
+                "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+            let _ = stream.write_all(response.as_bytes());
         }
     });
-    (address, asked)
+    (address, requests)
 }
 
-/// The service of the machine is this test's own, and so is the store.
+/// Both the metadata service and the storage endpoint point to a server that this test starts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_metadata_service_is_asked_only_where_nothing_else_is_said() {
+async fn metadata_service_is_queried_only_without_other_credential_settings() {
     let cases: &[(&str, &[&str], bool)] = &[
         ("s3", &[], true),
         ("s3", &["AWS_REGION=us-east-1", "AWS_EC2_METADATA_DISABLED=false"], true),
@@ -207,26 +217,33 @@ async fn a_metadata_service_is_asked_only_where_nothing_else_is_said() {
         ("az", &["AZURE_STORAGE_ACCOUNT_KEY=a2V5"], false),
         ("az", &["AZURE_CLIENT_SECRET=s", "AZURE_CLIENT_ID=i"], false),
     ];
-    for (scheme, set, expected) in cases {
-        let (address, asked) = recorder();
-        let service = format!("{address}/metadata/identity/oauth2/token");
-        let own = [
+    for (scheme, assignments, expected) in cases {
+        let (address, requests) = start_recording_server();
+        let token_url = format!("{address}/metadata/identity/oauth2/token");
+        let local_endpoints = [
             ("AWS_ENDPOINT_URL", address.as_str()),
             ("AWS_METADATA_ENDPOINT", &address),
             ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
             ("AZURE_STORAGE_ENDPOINT", &address),
-            ("AZURE_MSI_ENDPOINT", &service),
+            ("AZURE_MSI_ENDPOINT", &token_url),
         ];
-        let given = set.iter().filter_map(|one| one.split_once('='));
-        let variables = own.into_iter().chain(given);
+
+        let case_variables = assignments.iter().filter_map(|assignment| assignment.split_once('='));
+        let variables = local_endpoints.into_iter().chain(case_variables);
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+
         let options = StoreOptions { retries: 0, ..StoreOptions::from_variables(variables) };
         let location: Location = format!("{scheme}://bucket/prefix").parse().unwrap();
         let error = Repository::open(&location, &options).await.unwrap_err();
-        let asked = asked.lock().unwrap().clone();
-        let service = |line: &String| {
+
+        let requests = requests.lock().unwrap().clone();
+        let is_metadata_request = |line: &String| {
             ["/latest/api/token", "/metadata/identity/"].iter().any(|part| line.contains(part))
         };
-        assert_eq!(asked.iter().any(service), *expected, "{scheme} {set:?}: {error}: {asked:?}");
+        assert_eq!(
+            requests.iter().any(is_metadata_request),
+            *expected,
+            "{scheme} {assignments:?}: {error}: {requests:?}"
+        );
     }
 }

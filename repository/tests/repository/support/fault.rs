@@ -1,4 +1,4 @@
-//! An object store that fails where the test says, and counts the uploads it was left with.
+//! An object store that fails selected operations and counts incomplete multipart uploads.
 
 use std::fmt;
 use std::io;
@@ -13,20 +13,20 @@ use object_store::*;
 
 use super::Store;
 
-/// How an operation fails.
+/// The way in which an operation fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum How {
-    /// 403
+    /// The operation fails as with HTTP 403.
     Denied,
-    /// 404
+    /// The operation fails as with HTTP 404.
     Missing,
-    /// 500, and it was not done
+    /// The operation is not performed, and fails as with HTTP 500.
     Broken,
-    /// 500 on the answer: it was done all the same
+    /// The operation is performed, but the caller receives an error as with HTTP 500.
     Lost,
-    /// ENOSPC
+    /// The operation fails with `ENOSPC`.
     Full,
-    /// takes a while, then works
+    /// The operation succeeds after a delay.
     Slow,
 }
 
@@ -37,17 +37,17 @@ impl How {
     fn error(self, path: &Path) -> Error {
         let source = || "refused by the test".into();
         let path = path.to_string();
-        let full = io::Error::from(io::ErrorKind::StorageFull);
+        let disk_full = io::Error::from(io::ErrorKind::StorageFull);
         match self {
             Self::Denied => Error::PermissionDenied { path, source: source() },
             Self::Missing => Error::NotFound { path, source: source() },
-            Self::Full => Error::Generic { store: "test", source: full.into() },
+            Self::Full => Error::Generic { store: "test", source: disk_full.into() },
             _ => Error::Generic { store: "test", source: source() },
         }
     }
 }
 
-/// When: the operations numbered `from` up to `to`.
+/// A failure to inject into the operations whose sequence numbers are in `from..to`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fault {
     pub(crate) from: u64,
@@ -55,69 +55,80 @@ pub(crate) struct Fault {
     pub(crate) how: How,
 }
 
+/// The state shared by all clones of a [`FaultStore`].
 #[derive(Debug, Default)]
-struct Shared {
+struct FaultState {
     fault: Mutex<Option<Fault>>,
-    /// Flips a bit of every answer that holds this byte of an image.
-    flip: Mutex<Option<u64>>,
+    /// The offset of a byte in snapshot data. Every read that includes this byte has a bit flipped.
+    flip_offset: Mutex<Option<u64>>,
+    /// The number of operations since the fault was last set.
     operations: AtomicU64,
     open_uploads: AtomicI64,
 }
 
+/// A wrapper around an object store that injects a [`Fault`].
 #[derive(Debug, Clone)]
 pub(crate) struct FaultStore {
     inner: Store,
-    shared: Arc<Shared>,
+    state: Arc<FaultState>,
 }
 
 impl FaultStore {
     pub(crate) fn new(inner: Store) -> Self {
-        Self { inner, shared: Arc::default() }
+        Self { inner, state: Arc::default() }
     }
 
-    /// From now on, counting from 0.
+    /// Sets or clears the fault, and restarts the numbering of operations at 0.
     pub(crate) fn set(&self, fault: Option<Fault>) {
-        *self.shared.fault.lock().unwrap() = fault;
-        self.shared.operations.store(0, Ordering::SeqCst);
+        *self.state.fault.lock().unwrap() = fault;
+        self.state.operations.store(0, Ordering::SeqCst);
     }
 
-    pub(crate) fn flip(&self, at: Option<u64>) {
-        *self.shared.flip.lock().unwrap() = at;
+    /// Corrupts the byte at `offset` in every read of snapshot data. `None` stops the corruption.
+    pub(crate) fn flip(&self, offset: Option<u64>) {
+        *self.state.flip_offset.lock().unwrap() = offset;
     }
 
+    /// Returns the number of operations since the fault was last set.
     pub(crate) fn operations(&self) -> u64 {
-        self.shared.operations.load(Ordering::SeqCst)
+        self.state.operations.load(Ordering::SeqCst)
     }
 
-    /// Uploads that were begun and neither completed nor aborted, once they have settled.
+    /// Returns the number of multipart uploads that were neither completed nor aborted, after
+    /// waiting up to five seconds for it to reach zero.
     pub(crate) async fn open_uploads(&self) -> i64 {
         for _ in 0..500 {
-            if self.shared.open_uploads.load(Ordering::SeqCst) == 0 {
+            if self.state.open_uploads.load(Ordering::SeqCst) == 0 {
                 return 0;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        self.shared.open_uploads.load(Ordering::SeqCst)
+        self.state.open_uploads.load(Ordering::SeqCst)
     }
 
-    fn next(&self) -> Option<How> {
-        let at = self.shared.operations.fetch_add(1, Ordering::SeqCst);
-        let fault = *self.shared.fault.lock().unwrap();
-        fault.filter(|fault| (fault.from..fault.to).contains(&at)).map(|fault| fault.how)
+    /// Counts an operation and returns the failure to inject into it, if any.
+    fn next_failure(&self) -> Option<How> {
+        let number = self.state.operations.fetch_add(1, Ordering::SeqCst);
+        let fault = *self.state.fault.lock().unwrap();
+        fault.filter(|fault| (fault.from..fault.to).contains(&number)).map(|fault| fault.how)
     }
 
-    async fn run<T>(&self, path: &Path, work: impl Future<Output = Result<T>>) -> Result<T> {
-        match self.next() {
-            None => work.await,
+    async fn run_operation<T>(
+        &self,
+        path: &Path,
+        operation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        match self.next_failure() {
+            None => operation.await,
             Some(How::Slow) => {
                 tokio::time::sleep(Duration::from_millis(30)).await;
-                work.await
+                operation.await
             }
             Some(How::Lost) => {
-                let _ = work.await;
+                let _ = operation.await;
                 Err(How::Lost.error(path))
             }
-            Some(how) => Err(how.error(path)),
+            Some(mode) => Err(mode.error(path)),
         }
     }
 }
@@ -130,34 +141,41 @@ impl fmt::Display for FaultStore {
 
 #[async_trait::async_trait]
 impl ObjectStore for FaultStore {
-    async fn put_opts(&self, at: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        self.run(at, self.inner.put_opts(at, body, opts)).await
+    async fn put_opts(&self, path: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        self.run_operation(path, self.inner.put_opts(path, body, opts)).await
     }
 
     async fn put_multipart_opts(
         &self,
-        at: &Path,
+        path: &Path,
         opts: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let inner = self.run(at, self.inner.put_multipart_opts(at, opts)).await?;
-        self.shared.open_uploads.fetch_add(1, Ordering::SeqCst);
-        Ok(Box::new(FaultUpload { inner, store: self.clone(), at: at.clone(), completed: false }))
+        let inner = self.run_operation(path, self.inner.put_multipart_opts(path, opts)).await?;
+        self.state.open_uploads.fetch_add(1, Ordering::SeqCst);
+        let upload =
+            FaultUpload { inner, store: self.clone(), path: path.clone(), completed: false };
+        Ok(Box::new(upload))
     }
 
-    async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
-        let mut got = self.run(at, self.inner.get_opts(at, options)).await?;
-        let flip = *self.shared.flip.lock().unwrap();
-        let within = flip.filter(|at| got.range.contains(at)).map(|at| at - got.range.start);
-        if let Some(within) = within.filter(|_| at.as_ref().contains("/images/")) {
-            let range = got.range.clone();
-            let (meta, attributes) = (got.meta.clone(), got.attributes.clone());
-            let mut bytes = got.bytes().await?.to_vec();
-            bytes[usize::try_from(within).unwrap()] ^= 1;
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        let mut result = self.run_operation(path, self.inner.get_opts(path, options)).await?;
+
+        let flip_offset = *self.state.flip_offset.lock().unwrap();
+        let index = flip_offset
+            .filter(|offset| result.range.contains(offset))
+            .map(|offset| offset - result.range.start);
+        if let Some(index) = index.filter(|_| path.as_ref().contains("/images/")) {
+            let range = result.range.clone();
+            let meta = result.meta.clone();
+            let attributes = result.attributes.clone();
+            let mut bytes = result.bytes().await?.to_vec();
+            bytes[usize::try_from(index).unwrap()] ^= 1;
+
             let body = futures_util::stream::once(async move { Ok(bytes.into()) }).boxed();
             let payload = GetResultPayload::Stream(body);
-            got = GetResult { payload, meta, range, attributes, extensions: Extensions::new() };
+            result = GetResult { payload, meta, range, attributes, extensions: Extensions::new() };
         }
-        Ok(got)
+        Ok(result)
     }
 
     fn delete_stream(
@@ -165,25 +183,25 @@ impl ObjectStore for FaultStore {
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
         let store = self.clone();
-        let one = move |location: Result<Path>| {
+        let delete_object = move |location: Result<Path>| {
             let store = store.clone();
             async move {
                 let location = location?;
-                let work = async {
+                let operation = async {
                     store.inner.delete(&location).await?;
                     Ok(location.clone())
                 };
-                store.run(&location, work).await
+                store.run_operation(&location, operation).await
             }
         };
-        locations.then(one).boxed()
+        locations.then(delete_object).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        match self.next() {
+        match self.next_failure() {
             Some(How::Slow) | None => self.inner.list(prefix),
-            Some(how) => {
-                let error = how.error(&prefix.cloned().unwrap_or_default());
+            Some(mode) => {
+                let error = mode.error(&prefix.cloned().unwrap_or_default());
                 futures_util::stream::once(async move { Err(error) }).boxed()
             }
         }
@@ -194,45 +212,50 @@ impl ObjectStore for FaultStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.run(from, self.inner.copy_opts(from, to, options)).await
+        self.run_operation(from, self.inner.copy_opts(from, to, options)).await
     }
 }
 
+/// A multipart upload whose parts and completion count as operations of a [`FaultStore`].
 #[derive(Debug)]
 struct FaultUpload {
     inner: Box<dyn MultipartUpload>,
     store: FaultStore,
-    at: Path,
+    path: Path,
     completed: bool,
 }
 
 #[async_trait::async_trait]
 impl MultipartUpload for FaultUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let (part, store, at) = (self.inner.put_part(data), self.store.clone(), self.at.clone());
-        async move { store.run(&at, part).await }.boxed()
+        let part = self.inner.put_part(data);
+        let store = self.store.clone();
+        let path = self.path.clone();
+        async move { store.run_operation(&path, part).await }.boxed()
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
         let store = self.store.clone();
         let completed = &mut self.completed;
         let inner = &mut self.inner;
-        // What was completed is no open upload, also when its answer is lost.
-        let work = async {
-            let done = inner.complete().await?;
+
+        // A completed upload is not open, even if the response is lost.
+        let operation = async {
+            let result = inner.complete().await?;
             if !std::mem::replace(completed, true) {
-                store.shared.open_uploads.fetch_sub(1, Ordering::SeqCst);
+                store.state.open_uploads.fetch_sub(1, Ordering::SeqCst);
             }
-            Ok(done)
+            Ok(result)
         };
-        self.store.run(&self.at, work).await
+        self.store.run_operation(&self.path, operation).await
     }
 
     async fn abort(&mut self) -> Result<()> {
         if !self.completed {
-            self.store.shared.open_uploads.fetch_sub(1, Ordering::SeqCst);
+            self.store.state.open_uploads.fetch_sub(1, Ordering::SeqCst);
         }
-        // An upload whose completion got lost cannot be aborted any more.
+
+        // Aborting fails if the upload was completed but the response was lost.
         let _ = self.inner.abort().await;
         Ok(())
     }

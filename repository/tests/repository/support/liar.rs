@@ -1,4 +1,4 @@
-//! An object store that says yes to what it does not do.
+//! An object store that reports success for writes and deletes that it did not perform correctly.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -9,14 +9,14 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::*;
 
-/// What it does in place of what it says.
+/// A fault that the storage backend hides by reporting success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lie {
     /// Nothing is written.
     Swallow,
-    /// Half of it is written.
+    /// Only the first half of the object is written.
     Truncate,
-    /// One bit of it is another.
+    /// One bit of the object is flipped.
     Flip,
     /// Nothing is deleted.
     Keep,
@@ -25,7 +25,8 @@ pub(crate) enum Lie {
 impl Lie {
     pub(crate) const OF_WRITES: [Self; 3] = [Self::Swallow, Self::Truncate, Self::Flip];
 
-    fn change(self, body: &PutPayload) -> Option<PutPayload> {
+    /// Returns the payload that is actually stored, or `None` if the write is dropped.
+    fn corrupt_payload(self, body: &PutPayload) -> Option<PutPayload> {
         let mut bytes: Vec<u8> = body.iter().flatten().copied().collect();
         match self {
             Self::Swallow => return None,
@@ -37,36 +38,42 @@ impl Lie {
     }
 }
 
-/// The lie about objects whose keys begin and end so, and how often it was told.
+/// The active fault and the number of operations that it has affected.
 #[derive(Debug, Default)]
-struct About {
-    lie: Option<(Lie, &'static str, &'static str)>,
-    told: usize,
+struct Injection {
+    /// The fault, followed by a substring and a suffix that select the affected object keys.
+    rule: Option<(Lie, &'static str, &'static str)>,
+    hits: usize,
 }
 
+/// An in-memory object store that silently drops or corrupts selected operations.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LyingStore {
+    /// The underlying store, which gives access to the objects without faults.
     pub(crate) inner: Arc<InMemory>,
-    about: Arc<Mutex<About>>,
+    injection: Arc<Mutex<Injection>>,
 }
 
 impl LyingStore {
-    /// Lies from now on about keys that hold `part` and end with `end`.
-    pub(crate) fn lie(&self, lie: Lie, part: &'static str, end: &'static str) {
-        *self.about.lock().unwrap() = About { lie: Some((lie, part, end)), told: 0 };
+    /// Applies `fault` to all object keys that contain `substring` and end with `suffix`.
+    pub(crate) fn lie(&self, fault: Lie, substring: &'static str, suffix: &'static str) {
+        *self.injection.lock().unwrap() =
+            Injection { rule: Some((fault, substring, suffix)), hits: 0 };
     }
 
-    /// Tells the truth from now on; how often it has lied.
+    /// Removes the fault and returns the number of operations that it affected.
     pub(crate) fn repent(&self) -> usize {
-        std::mem::take(&mut *self.about.lock().unwrap()).told
+        std::mem::take(&mut *self.injection.lock().unwrap()).hits
     }
 
-    fn about(&self, at: &Path, is_meant: impl Fn(Lie) -> bool) -> Option<Lie> {
-        let mut about = self.about.lock().unwrap();
-        let (lie, part, end) = about.lie?;
-        let meant = is_meant(lie) && at.as_ref().contains(part) && at.as_ref().ends_with(end);
-        about.told += usize::from(meant);
-        meant.then_some(lie)
+    /// Returns the active fault and counts a hit, if the fault applies to this operation on `path`.
+    fn trigger_fault(&self, path: &Path, is_relevant: impl Fn(Lie) -> bool) -> Option<Lie> {
+        let mut injection = self.injection.lock().unwrap();
+        let (fault, substring, suffix) = injection.rule?;
+        let key = path.as_ref();
+        let applies = is_relevant(fault) && key.contains(substring) && key.ends_with(suffix);
+        injection.hits += usize::from(applies);
+        applies.then_some(fault)
     }
 }
 
@@ -76,37 +83,39 @@ impl fmt::Display for LyingStore {
     }
 }
 
-fn writes(lie: Lie) -> bool {
-    Lie::OF_WRITES.contains(&lie)
+fn affects_writes(fault: Lie) -> bool {
+    Lie::OF_WRITES.contains(&fault)
 }
 
 #[async_trait::async_trait]
 impl ObjectStore for LyingStore {
-    async fn put_opts(&self, at: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        let body = match self.about(at, writes) {
+    async fn put_opts(&self, path: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        let body = match self.trigger_fault(path, affects_writes) {
             None => body,
-            Some(lie) => match lie.change(&body) {
+            Some(fault) => match fault.corrupt_payload(&body) {
                 Some(body) => body,
                 None => {
-                    let (e_tag, version, extensions) =
-                        (Some("\"x\"".to_owned()), None, Extensions::new());
-                    return Ok(PutResult { e_tag, version, extensions });
+                    return Ok(PutResult {
+                        e_tag: Some("\"x\"".to_owned()),
+                        version: None,
+                        extensions: Extensions::new(),
+                    });
                 }
             },
         };
-        self.inner.put_opts(at, body, opts).await
+        self.inner.put_opts(path, body, opts).await
     }
 
     async fn put_multipart_opts(
         &self,
-        at: &Path,
+        path: &Path,
         opts: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.inner.put_multipart_opts(at, opts).await
+        self.inner.put_multipart_opts(path, opts).await
     }
 
-    async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
-        self.inner.get_opts(at, options).await
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        self.inner.get_opts(path, options).await
     }
 
     fn delete_stream(
@@ -114,17 +123,17 @@ impl ObjectStore for LyingStore {
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
         let store = self.clone();
-        let one = move |location: Result<Path>| {
+        let delete_object = move |location: Result<Path>| {
             let store = store.clone();
             async move {
                 let location = location?;
-                if store.about(&location, |lie| lie == Lie::Keep).is_none() {
+                if store.trigger_fault(&location, |fault| fault == Lie::Keep).is_none() {
                     store.inner.delete(&location).await?;
                 }
                 Ok(location)
             }
         };
-        locations.then(one).boxed()
+        locations.then(delete_object).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -136,11 +145,11 @@ impl ObjectStore for LyingStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        match self.about(to, writes) {
+        match self.trigger_fault(to, affects_writes) {
             None => self.inner.copy_opts(from, to, options).await,
-            Some(lie) => {
+            Some(fault) => {
                 let bytes = self.inner.get(from).await?.bytes().await?;
-                if let Some(body) = lie.change(&bytes.into()) {
+                if let Some(body) = fault.corrupt_payload(&bytes.into()) {
                     self.inner.put(to, body).await?;
                 }
                 Ok(())

@@ -1,4 +1,4 @@
-//! What the tests share: stores, a whole save in one call, a store that fails on demand.
+//! Shared test helpers: repositories, test data, a complete save, and faulty storage backends.
 
 #![allow(dead_code, reason = "each test binary uses its own part of this")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
@@ -22,14 +22,15 @@ use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::{ClusterName, Revision, RunningSha256, Sha256Digest, SnapshotId};
 use object_store::ObjectStore;
 
-/// Long enough for a dozen tries, short enough for tests of what fails for good.
+/// Returns a retry policy that allows about a dozen attempts but is short enough for tests of
+/// permanent failures.
 pub(crate) fn patience() -> Patience {
     Patience::new(Duration::from_millis(1), Duration::from_millis(60))
 }
 
 pub(crate) type Store = Arc<dyn ObjectStore>;
 
-/// Keys of one test.
+/// An age key pair generated for one test.
 pub(crate) struct Keys {
     pub(crate) recipients: Recipients,
     pub(crate) identities: Identities,
@@ -45,6 +46,7 @@ impl Keys {
     }
 }
 
+/// Returns the contents of `etcdr.json` for a repository that encrypts to `keys`.
 pub(crate) fn info(keys: &Keys) -> RepositoryInfo {
     RepositoryInfo {
         format: 1,
@@ -57,19 +59,22 @@ pub(crate) fn info(keys: &Keys) -> RepositoryInfo {
     }
 }
 
+/// Initializes a repository in `store` that encrypts to `keys`.
 pub(crate) async fn init(store: Store, keys: &Keys) -> Repository {
     Repository::init_on(store, &Location::memory(), patience(), info(keys)).await.unwrap()
 }
 
+/// Returns the time `hour` hours after a fixed start time.
 pub(crate) fn time(hour: u32) -> DateTime<Utc> {
     Utc.with_ymd_and_hms(2026, 11, 22, 0, 0, 0).unwrap() + chrono::Duration::hours(hour.into())
 }
 
+/// Returns the ID of the test snapshot taken at `hour`. Its revision is `1000 + hour`.
 pub(crate) fn id(hour: u32) -> SnapshotId {
     SnapshotId::new(time(hour), Revision(1000 + i64::from(hour)), hour)
 }
 
-/// Bytes that do not compress.
+/// Returns `size` pseudorandom bytes, which do not compress.
 pub(crate) fn noise(size: usize, seed: u32) -> Vec<u8> {
     let mut state = u64::from(seed).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut bytes = Vec::with_capacity(size + 8);
@@ -83,7 +88,7 @@ pub(crate) fn noise(size: usize, seed: u32) -> Vec<u8> {
     bytes
 }
 
-/// Bytes that compress.
+/// Returns `size` bytes of Kubernetes-like keys, which compress well.
 pub(crate) fn text(size: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(size + 64);
     for n in 0u64.. {
@@ -96,7 +101,7 @@ pub(crate) fn text(size: usize) -> Vec<u8> {
     bytes
 }
 
-/// A whole save, as the agent does it.
+/// Saves `data` as the snapshot for `hour`, with the same steps as the agent.
 pub(crate) async fn save(
     repository: &Repository,
     hour: u32,
@@ -104,26 +109,30 @@ pub(crate) async fn save(
     options: SealOptions,
     signer: Option<&SigningKey>,
 ) -> etcdr_repository::Result<Manifest> {
-    let (cluster, id) = (ClusterName::default(), id(hour));
+    let cluster = ClusterName::default();
+    let id = id(hour);
     let hasher = RunningSha256::new();
+
     let mut upload = repository.begin_image(&cluster, options, id.time(), hour, hasher).await?;
-    for piece in data.chunks(64 << 10) {
-        upload.write(Bytes::copy_from_slice(piece)).await?;
+    for chunk in data.chunks(64 << 10) {
+        upload.write(Bytes::copy_from_slice(chunk)).await?;
     }
     let (staged, _) = upload.finish().await?;
+
     let stored = repository.publish_image(staged, &id).await?;
-    let proven = match repository.read_back(&stored).await {
-        Ok(proven) => proven,
+    let verified = match repository.read_back(&stored).await {
+        Ok(verified) => verified,
         Err(error) => {
             let _ = repository.discard(stored).await;
             return Err(error);
         }
     };
-    let image = proven.describe(Sha256Digest::of(data));
+
+    let image = verified.describe(Sha256Digest::of(data));
     Ok(repository.commit(manifest(&id, data, image), signer).await?.manifest)
 }
 
-/// A hold of the snapshot of this hour, without an end.
+/// Returns a hold without an expiry time for the snapshot taken at `hour`.
 pub(crate) fn hold(hour: u32) -> Hold {
     Hold {
         snapshot: id(hour),
@@ -138,6 +147,7 @@ pub(crate) fn hold(hour: u32) -> Hold {
     }
 }
 
+/// Returns a minimal manifest for a full snapshot of `data`.
 pub(crate) fn manifest(
     id: &SnapshotId,
     data: &[u8],
@@ -177,31 +187,34 @@ pub(crate) fn manifest(
     }
 }
 
+/// Returns options that compress quickly and encrypt to `keys`.
 pub(crate) fn options(keys: &Keys) -> SealOptions {
     SealOptions { level: 1, workers: 2, ..SealOptions::new(Some(keys.recipients.clone())) }
 }
 
-/// Drains an image; what came out before an error comes with it.
+/// Reads the snapshot data sequentially. Returns the bytes read and the message of the error that
+/// stopped the read, if any.
 pub(crate) async fn drain(image: &SealedImage) -> (Vec<u8>, Option<String>) {
     let chunks = image.chunks();
-    let work = move || {
-        let mut all = Vec::new();
+    let read_all = move || {
+        let mut bytes = Vec::new();
         for chunk in chunks {
             match chunk {
-                Ok(chunk) => all.extend_from_slice(&chunk),
-                Err(error) => return (all, Some(error.to_string())),
+                Ok(chunk) => bytes.extend_from_slice(&chunk),
+                Err(error) => return (bytes, Some(error.to_string())),
             }
         }
-        (all, None)
+        (bytes, None)
     };
-    tokio::task::spawn_blocking(work).await.unwrap()
+    tokio::task::spawn_blocking(read_all).await.unwrap()
 }
 
-/// Keys of everything in a store.
+/// Returns the sorted keys of all objects in `store`.
 pub(crate) async fn keys_in(store: &dyn ObjectStore) -> Vec<String> {
     use futures_util::TryStreamExt;
-    let listed: Vec<_> = store.list(None).try_collect().await.unwrap();
-    let mut keys: Vec<String> = listed.iter().map(|meta| meta.location.to_string()).collect();
+
+    let objects: Vec<_> = store.list(None).try_collect().await.unwrap();
+    let mut keys: Vec<String> = objects.iter().map(|meta| meta.location.to_string()).collect();
     keys.sort();
     keys
 }

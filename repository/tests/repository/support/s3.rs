@@ -1,4 +1,5 @@
-//! A real S3 protocol server in process, on a free loopback port, over a temporary directory.
+//! An in-process S3 server that listens on a free loopback port and stores objects in a temporary
+//! directory.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,36 +19,48 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Operation name, error code, how often.
-type Refusal = (&'static str, &'static str, &'static str, usize);
+/// A rule that rejects matching requests with an S3 error.
+struct Rejection {
+    key_substring: &'static str,
+    operation: &'static str,
+    code: &'static str,
+    /// The number of requests that remain to be rejected.
+    remaining: usize,
+}
 
-/// Answers with an error, and counts what is asked.
+/// An access hook that counts all S3 requests and rejects selected ones.
 #[derive(Clone, Default)]
-pub(crate) struct Refusals(Arc<Mutex<Vec<Refusal>>>, Arc<Mutex<BTreeMap<String, usize>>>);
+pub(crate) struct Refusals {
+    rejections: Arc<Mutex<Vec<Rejection>>>,
+    request_counts: Arc<Mutex<BTreeMap<String, usize>>>,
+}
 
 impl Refusals {
+    /// Rejects the next `times` requests for `operation` with the S3 error `code`.
     pub(crate) fn refuse(&self, operation: &'static str, code: &'static str, times: usize) {
         self.refuse_at("", operation, code, times);
     }
 
-    /// Refuses requests for objects whose key has this part.
+    /// Rejects the next `times` requests for `operation` whose object key contains `key_substring`.
     pub(crate) fn refuse_at(
         &self,
-        part: &'static str,
+        key_substring: &'static str,
         operation: &'static str,
         code: &'static str,
         times: usize,
     ) {
-        self.0.lock().unwrap().push((part, operation, code, times));
+        let rejection = Rejection { key_substring, operation, code, remaining: times };
+        self.rejections.lock().unwrap().push(rejection);
     }
 
-    /// Requests since this was asked last, by operation.
+    /// Returns the number of requests per operation since the previous call.
     pub(crate) fn counted(&self) -> BTreeMap<String, usize> {
-        std::mem::take(&mut *self.1.lock().unwrap())
+        std::mem::take(&mut *self.request_counts.lock().unwrap())
     }
 
+    /// Removes all rejection rules.
     pub(crate) fn clear(&self) {
-        self.0.lock().unwrap().clear();
+        self.rejections.lock().unwrap().clear();
     }
 }
 
@@ -55,12 +68,13 @@ impl Refusals {
 impl S3Access for Refusals {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let name = context.s3_op().name();
-        *self.1.lock().unwrap().entry(name.to_owned()).or_default() += 1;
+        *self.request_counts.lock().unwrap().entry(name.to_owned()).or_default() += 1;
+
         let key = context.s3_path().as_object().map(|(_, key)| key.to_owned()).unwrap_or_default();
-        for (part, operation, code, times) in self.0.lock().unwrap().iter_mut() {
-            if *operation == name && key.contains(*part) && *times > 0 {
-                *times -= 1;
-                let code = S3ErrorCode::from_bytes(code.as_bytes()).unwrap();
+        for rule in self.rejections.lock().unwrap().iter_mut() {
+            if rule.operation == name && key.contains(rule.key_substring) && rule.remaining > 0 {
+                rule.remaining -= 1;
+                let code = S3ErrorCode::from_bytes(rule.code.as_bytes()).unwrap();
                 return Err(s3s::S3Error::with_message(code, "refused by the test"));
             }
         }
@@ -68,83 +82,90 @@ impl S3Access for Refusals {
     }
 }
 
-/// The server over a directory, which does not know how to list uploads, and the uploads that were
-/// begun and not ended.
-struct Listing {
+/// A file system backend that also tracks incomplete multipart uploads, because `s3s_fs` cannot
+/// list them.
+struct UploadTracker {
     inner: s3s_fs::FileSystem,
     root: PathBuf,
-    begun: Mutex<Vec<MultipartUpload>>,
+    uploads: Mutex<Vec<MultipartUpload>>,
 }
 
-impl Listing {
-    fn ended(&self, id: &str) {
-        self.begun.lock().unwrap().retain(|upload| upload.upload_id.as_deref() != Some(id));
+impl UploadTracker {
+    fn forget_upload(&self, id: &str) {
+        self.uploads.lock().unwrap().retain(|upload| upload.upload_id.as_deref() != Some(id));
     }
 }
 
-macro_rules! passed_on {
+/// Implements `S3` for [`UploadTracker`], forwarding the listed operations to the inner backend.
+macro_rules! impl_s3_with_forwarding {
     ($($operation:ident: $input:ident => $output:ident,)*) => {
         #[async_trait::async_trait]
-        impl S3 for Listing {
-            $(async fn $operation(&self, r: S3Request<$input>) -> S3Result<S3Response<$output>> {
-                self.inner.$operation(r).await
+        impl S3 for UploadTracker {
+            $(async fn $operation(
+                &self,
+                request: S3Request<$input>,
+            ) -> S3Result<S3Response<$output>> {
+                self.inner.$operation(request).await
             })*
 
             async fn create_multipart_upload(
                 &self,
-                r: S3Request<CreateMultipartUploadInput>,
+                request: S3Request<CreateMultipartUploadInput>,
             ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
-                let created = self.inner.create_multipart_upload(r).await?;
-                // The server has just written its note of it.
-                let written = std::fs::metadata(&self.root).unwrap().modified().unwrap();
+                let created = self.inner.create_multipart_upload(request).await?;
+                // The inner backend has just created a file for the upload in the root directory.
+                let started_at = std::fs::metadata(&self.root).unwrap().modified().unwrap();
                 let upload = MultipartUpload {
                     key: created.output.key.clone(),
                     upload_id: created.output.upload_id.clone(),
-                    initiated: Some(written.into()),
+                    initiated: Some(started_at.into()),
                     ..MultipartUpload::default()
                 };
-                self.begun.lock().unwrap().push(upload);
+                self.uploads.lock().unwrap().push(upload);
                 Ok(created)
             }
 
             async fn complete_multipart_upload(
                 &self,
-                r: S3Request<CompleteMultipartUploadInput>,
+                request: S3Request<CompleteMultipartUploadInput>,
             ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
-                let id = r.input.upload_id.clone();
-                let completed = self.inner.complete_multipart_upload(r).await?;
-                self.ended(&id);
+                let id = request.input.upload_id.clone();
+                let completed = self.inner.complete_multipart_upload(request).await?;
+                self.forget_upload(&id);
                 Ok(completed)
             }
 
             async fn abort_multipart_upload(
                 &self,
-                r: S3Request<AbortMultipartUploadInput>,
+                request: S3Request<AbortMultipartUploadInput>,
             ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
-                let id = r.input.upload_id.clone();
-                let aborted = self.inner.abort_multipart_upload(r).await?;
-                self.ended(&id);
+                let id = request.input.upload_id.clone();
+                let aborted = self.inner.abort_multipart_upload(request).await?;
+                self.forget_upload(&id);
                 Ok(aborted)
             }
 
-            /// One on a page, so that pages must be followed.
+            /// Returns one upload per page, so that clients must follow the pagination markers.
             async fn list_multipart_uploads(
                 &self,
-                r: S3Request<ListMultipartUploadsInput>,
+                request: S3Request<ListMultipartUploadsInput>,
             ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
-                let begun = self.begun.lock().unwrap();
-                let prefix = r.input.prefix.unwrap_or_default();
-                let after = r.input.upload_id_marker;
-                let all = begun.iter().filter(|it| it.key.as_ref().unwrap().starts_with(&prefix));
-                let mut rest = all.skip_while(|it| after.is_some() && it.upload_id != after);
-                if after.is_some() {
-                    rest.next();
+                let uploads = self.uploads.lock().unwrap();
+                let prefix = request.input.prefix.unwrap_or_default();
+                let marker = request.input.upload_id_marker;
+                let mut remaining = uploads
+                    .iter()
+                    .filter(|upload| upload.key.as_ref().unwrap().starts_with(&prefix))
+                    .skip_while(|upload| marker.is_some() && upload.upload_id != marker);
+                if marker.is_some() {
+                    remaining.next();
                 }
-                let page: Vec<_> = rest.by_ref().take(1).cloned().collect();
+
+                let page: Vec<_> = remaining.by_ref().take(1).cloned().collect();
                 Ok(S3Response::new(ListMultipartUploadsOutput {
-                    is_truncated: Some(rest.next().is_some()),
-                    next_key_marker: page.last().and_then(|it| it.key.clone()),
-                    next_upload_id_marker: page.last().and_then(|it| it.upload_id.clone()),
+                    is_truncated: Some(remaining.next().is_some()),
+                    next_key_marker: page.last().and_then(|upload| upload.key.clone()),
+                    next_upload_id_marker: page.last().and_then(|upload| upload.upload_id.clone()),
                     uploads: Some(page),
                     ..ListMultipartUploadsOutput::default()
                 }))
@@ -153,7 +174,7 @@ macro_rules! passed_on {
     };
 }
 
-passed_on! {
+impl_s3_with_forwarding! {
     copy_object: CopyObjectInput => CopyObjectOutput,
     delete_object: DeleteObjectInput => DeleteObjectOutput,
     delete_objects: DeleteObjectsInput => DeleteObjectsOutput,
@@ -164,6 +185,7 @@ passed_on! {
     upload_part: UploadPartInput => UploadPartOutput,
 }
 
+/// A running S3 server with one bucket, named `bucket`. Dropping it stops the listener.
 pub(crate) struct S3Server {
     pub(crate) refusals: Refusals,
     pub(crate) endpoint: String,
@@ -175,16 +197,18 @@ impl S3Server {
     pub(crate) async fn start() -> Self {
         let root = TempDir::new().unwrap();
         std::fs::create_dir(root.path().join("bucket")).unwrap();
+
         let refusals = Refusals::default();
         let inner = s3s_fs::FileSystem::new(root.path()).unwrap();
-        let mut service = S3ServiceBuilder::new(Listing {
+        let mut service = S3ServiceBuilder::new(UploadTracker {
             inner,
             root: root.path().to_owned(),
-            begun: Mutex::default(),
+            uploads: Mutex::default(),
         });
         service.set_auth(SimpleAuth::from_single("AKTEST", "SKTEST"));
         service.set_access(refusals.clone());
         let service = service.build();
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let task = tokio::spawn(async move {
@@ -199,6 +223,7 @@ impl S3Server {
         Self { refusals, endpoint, root, task }
     }
 
+    /// Returns options that connect to this server and give up retrying quickly.
     pub(crate) fn options(&self) -> StoreOptions {
         let variables = [
             ("AWS_ENDPOINT_URL", self.endpoint.as_str()),
@@ -214,19 +239,19 @@ impl S3Server {
         }
     }
 
-    /// A client of the bucket that is not ours.
+    /// Returns a plain S3 client for the bucket, which bypasses etcdr's storage layer.
     pub(crate) fn client(&self) -> AmazonS3 {
         let builder = AmazonS3Builder::new().with_endpoint(&self.endpoint).with_allow_http(true);
         let builder = builder.with_access_key_id("AKTEST").with_secret_access_key("SKTEST");
         builder.with_bucket_name("bucket").build().unwrap()
     }
 
-    /// The directory of the bucket: one file an object.
+    /// Returns the bucket's directory, which contains one file per object.
     pub(crate) fn bucket(&self) -> PathBuf {
         self.root.path().join("bucket")
     }
 
-    /// Files of multipart uploads that are neither completed nor aborted.
+    /// Returns the files of multipart uploads that were neither completed nor aborted.
     pub(crate) fn leftovers(&self) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.root.path()).unwrap();
         let paths = entries.map(|entry| entry.unwrap().path());
