@@ -1,6 +1,7 @@
-//! Throughput of reading a large database, file in the page cache: `cargo bench -p
-//! etcdr-restore-engine`. `ETCDR_BENCH_FILE` names a database or snapshot file to use instead of a
-//! generated one of 1 GiB.
+//! Measures the throughput of reading a large database from the page cache.
+//!
+//! Run `cargo bench -p etcdr-restore-engine`. By default, the benchmark generates a 1 GiB database.
+//! Set `ETCDR_BENCH_FILE` to use an existing database or snapshot file instead.
 #![expect(clippy::print_stdout, reason = "figures are what a benchmark is for")]
 
 use std::fs::File;
@@ -20,8 +21,8 @@ use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_restore_engine::{Result, status};
 use etcdr_schemas::{Hidden, Revision, RunningSha256};
 
-const ROWS: i64 = 1_000_000;
-const VALUE: usize = 900;
+const DEFAULT_RECORD_COUNT: i64 = 1_000_000;
+const MAX_VALUE_BYTES: usize = 900;
 
 fn main() -> Result<()> {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -29,29 +30,31 @@ fn main() -> Result<()> {
         Some(path) => path.into(),
         None => {
             let path = dir.path().join("snapshot.db");
-            timed("write", 1 << 30, || generate(&path))?;
+            measure("write", 1 << 30, || generate_snapshot(&path))?;
             path
         }
     };
+
     let db = Db::open(LocalFile::open(&path)?)?;
     println!("{} MiB, pages of {}", db.size() >> 20, db.page_size());
-    let Some(key) = db.bucket(b"key")? else { return Ok(()) };
+    let Some(key_bucket) = db.bucket(b"key")? else { return Ok(()) };
+
     for _ in 0..2 {
-        timed("scan", db.size(), || {
-            db.scan(&key, &mut |_, _| Ok(ControlFlow::Continue(()))).map(|()| 0)
+        measure("scan", db.size(), || {
+            db.scan(&key_bucket, &mut |_, _| Ok(ControlFlow::Continue(()))).map(|()| 0)
         })?;
-        timed("check", db.size(), || {
-            structure::check(&db, &Hidden).map(|found| found.len() as u64)
+        measure("check", db.size(), || {
+            structure::check(&db, &Hidden).map(|findings| findings.len() as u64)
         })?;
-        timed("check on 2", db.size(), || {
-            structure::check_on(&db, 2, &Hidden).map(|found| found.len() as u64)
+        measure("check on 2", db.size(), || {
+            structure::check_on(&db, 2, &Hidden).map(|findings| findings.len() as u64)
         })?;
-        timed("examine", db.size(), || {
+        measure("examine", db.size(), || {
             let examined = examine(LocalFile::open(&path)?, None, 2, &Hidden)?;
             Ok(examined.semantic.map_or(0, |semantic| semantic.findings.len() as u64))
         })?;
-        timed("status", db.size(), || status(&db).map(|status| u64::from(status.hash)))?;
-        timed("state", db.size(), || {
+        measure("status", db.size(), || status(&db).map(|status| u64::from(status.hash)))?;
+        measure("state", db.size(), || {
             let mut keys = 0;
             View::open(&db, 2)?.state(None, &mut |_| {
                 keys += 1;
@@ -59,19 +62,21 @@ fn main() -> Result<()> {
             })?;
             Ok(keys)
         })?;
-        timed("hash_kv", db.size(), || hash_kv(&db, None).map(|hash| u64::from(hash.hash)))?;
-        timed("key_space", db.size(), || key_space(&db, None).map(|space| space.live_keys))?;
-        timed("sha256", db.size(), || sha256(&path))?;
-        timed("scanner", db.size(), || stream(&path))?;
+        measure("hash_kv", db.size(), || hash_kv(&db, None).map(|hash| u64::from(hash.hash)))?;
+        measure("key_space", db.size(), || key_space(&db, None).map(|space| space.live_keys))?;
+        measure("sha256", db.size(), || hash_file(&path))?;
+        measure("scanner", db.size(), || scan_stream(&path))?;
     }
     Ok(())
 }
 
-fn timed(name: &str, bytes: u64, work: impl FnOnce() -> Result<u64>) -> Result<()> {
-    // One alone, for a profiler or to measure its processor time.
+/// Runs `work` and prints its duration, its throughput over `bytes`, and its result.
+fn measure(name: &str, bytes: u64, work: impl FnOnce() -> Result<u64>) -> Result<()> {
+    // `ETCDR_BENCH_ONLY` selects a single benchmark, for profiling or measuring CPU time.
     if std::env::var("ETCDR_BENCH_ONLY").is_ok_and(|only| only != name && name != "write") {
         return Ok(());
     }
+
     let start = Instant::now();
     let outcome = work()?;
     let seconds = start.elapsed().as_secs_f64();
@@ -80,65 +85,73 @@ fn timed(name: &str, bytes: u64, work: impl FnOnce() -> Result<u64>) -> Result<(
     Ok(())
 }
 
-fn generate(path: &Path) -> Result<u64> {
+/// Writes a snapshot file of about 1 GiB to `path`.
+fn generate_snapshot(path: &Path) -> Result<u64> {
     let file = File::create(path).expect("a file in a temporary directory");
     let mut writer = Writer::create(BufWriter::with_capacity(1 << 20, file), 4096)?;
     writer.bucket(b"key")?;
+
     let mut message = Vec::new();
-    // Many small rows are the hardest: `ETCDR_BENCH_ROWS=8000000`.
+    // Many small records are the worst case. Try `ETCDR_BENCH_ROWS=8000000`.
     let rows = std::env::var("ETCDR_BENCH_ROWS").ok().and_then(|text| text.parse().ok());
-    let rows: i64 = rows.unwrap_or(ROWS);
-    let value = VALUE.min(usize::try_from((1 << 30) / rows.max(1)).unwrap_or(VALUE));
+    let rows: i64 = rows.unwrap_or(DEFAULT_RECORD_COUNT);
+    let value_size =
+        MAX_VALUE_BYTES.min(usize::try_from((1 << 30) / rows.max(1)).unwrap_or(MAX_VALUE_BYTES));
+
     for main in 2..2 + rows {
         message.clear();
         message.extend_from_slice(b"\x0a\x24");
         write!(message, "/registry/pods/default/{:013}", main % (rows / 2)).expect("memory");
         message.extend_from_slice(b"\x2a");
-        let low = u8::try_from(value & 0x7f).unwrap_or_default();
-        message.extend([low | 0x80, u8::try_from(value >> 7).unwrap_or_default()]);
-        message.resize(message.len() + value, b'v');
+        let low_bits = u8::try_from(value_size & 0x7f).unwrap_or_default();
+        message.extend([low_bits | 0x80, u8::try_from(value_size >> 7).unwrap_or_default()]);
+        message.resize(message.len() + value_size, b'v');
         writer.row(&RowKey::put(Revision(main), 0).encode(), &message)?;
     }
+
     writer.bucket(b"meta")?;
     writer.row(b"consistent_index", &7u64.to_be_bytes())?;
     writer.row(b"scheduledCompactRev", &RowKey::put(Revision(rows / 3), 0).encode())?;
     writer.finish()?.flush().expect("space in a temporary directory");
-    let mut sha = RunningSha256::new();
-    pieces(path, &mut |piece| {
-        sha.update(piece);
+
+    let mut hasher = RunningSha256::new();
+    for_each_chunk(path, &mut |chunk| {
+        hasher.update(chunk);
         Ok(())
     })?;
     let mut file = File::options().append(true).open(path).expect("the file just made");
-    file.write_all(sha.finish().as_bytes()).expect("space in a temporary directory");
+    file.write_all(hasher.finish().as_bytes()).expect("space in a temporary directory");
     Ok(0)
 }
 
-/// What the scanner cannot be faster than.
-fn sha256(path: &Path) -> Result<u64> {
-    let mut sha = RunningSha256::new();
-    pieces(path, &mut |piece| {
-        sha.update(piece);
+/// Only hashes the file, which gives an upper bound for the scanner's throughput.
+fn hash_file(path: &Path) -> Result<u64> {
+    let mut hasher = RunningSha256::new();
+    for_each_chunk(path, &mut |chunk| {
+        hasher.update(chunk);
         Ok(())
     })?;
-    Ok(u64::from(sha.finish().as_bytes()[0]))
+    Ok(u64::from(hasher.finish().as_bytes()[0]))
 }
 
-/// Etcd sends pieces of 32 KiB; an odd start makes pages straddle them.
-fn stream(path: &Path) -> Result<u64> {
+/// Streams the file through the snapshot scanner.
+fn scan_stream(path: &Path) -> Result<u64> {
     let mut scanner = SnapshotScanner::new();
     scanner.push(&[])?;
-    pieces(path, &mut |piece| scanner.push(piece))?;
+    for_each_chunk(path, &mut |chunk| scanner.push(chunk))?;
     scanner.finish().map(|scanned| u64::try_from(scanned.facts.revision.0).unwrap_or_default())
 }
 
-fn pieces(path: &Path, take: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
+/// Reads the file in chunks of just under 32 KiB, the size that etcd sends. The odd size makes
+/// pages straddle chunk boundaries.
+fn for_each_chunk(path: &Path, consume: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
     let mut file = File::open(path).expect("the file just made");
-    let mut piece = vec![0; 32 * 1024 - 9];
+    let mut chunk = vec![0; 32 * 1024 - 9];
     loop {
-        let read = file.read(&mut piece).expect("a readable file");
+        let read = file.read(&mut chunk).expect("a readable file");
         if read == 0 {
             return Ok(());
         }
-        take(&piece[..read])?;
+        consume(&chunk[..read])?;
     }
 }

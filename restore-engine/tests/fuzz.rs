@@ -1,4 +1,4 @@
-//! Bounded fuzzing of the engine's parsers; the same bodies run under libFuzzer in `fuzz`.
+//! Bounded fuzzing of the engine's parsers. The `fuzz` crate runs the same targets under libFuzzer.
 
 #[path = "../../fuzz/bodies/blocks.rs"]
 mod blocks;

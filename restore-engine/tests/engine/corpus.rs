@@ -1,54 +1,73 @@
-//! The part of the fuzz corpus that our own writers make: the committed files equal what they
-//! write.
+//! Checks that the generated files in the fuzz corpus match the output of etcdr's encoders.
+
 use std::path::Path;
 
-use crate::support::log::{Log, alarm, enable_auth, mixed_requests};
-use crate::support::{delete, etcd, many, meta, put, with_digest};
+use crate::support::log::{WalBuilder, alarm, enable_auth, mixed_requests};
+use crate::support::{
+    delete_record, etcd_database, meta_rows, pod_records, put_record, with_digest,
+};
 use etcdr_restore_engine::membership::{InitialCluster, NewCluster};
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::{snap, wal};
 use etcdr_schemas::{Revision, Sha256Digest};
 
-/// Compares with the committed file, or writes it when `ETCDR_BLESS` is set.
-fn keep(target: &str, name: &str, bytes: &[u8]) {
+/// Asserts that a corpus file contains `bytes`. Rewrites the file first if `ETCDR_BLESS` is set.
+fn check_corpus_file(target: &str, name: &str, bytes: &[u8]) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
     let path = dir.join(name);
     if std::env::var_os("ETCDR_BLESS").is_some() {
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(&path, bytes).unwrap();
     }
+
     let committed = std::fs::read(&path).unwrap_or_default();
     assert!(committed == bytes, "{} is stale: run with ETCDR_BLESS=1", path.display());
 }
 
 #[test]
-fn the_corpus_is_what_our_writers_make() {
-    let mut rows = many(60, 40);
-    rows.push(put(900, 0, "/big", &[b'b'; 2500]));
-    rows.push(delete(901, 0, "/big"));
-    keep("bolt", "own-tree", &etcd(1024, rows.clone(), meta(7)));
-    keep("bolt", "own-inline", &etcd(4096, many(3, 10), meta(7)));
-    keep("scan", "own-tree", &with_digest(etcd(1024, rows, meta(7))));
-    keep("scan", "own-inline", &with_digest(etcd(4096, many(3, 10), meta(7))));
-    keep("scan", "own-raw", &etcd(1024, many(5, 10), meta(7)));
+fn generated_corpus_files_are_up_to_date() {
+    let mut rows = pod_records(60, 40);
+    rows.push(put_record(900, 0, "/big", &[b'b'; 2500]));
+    rows.push(delete_record(901, 0, "/big"));
+    check_corpus_file("bolt", "own-tree", &etcd_database(1024, rows.clone(), meta_rows(7)));
+    check_corpus_file("bolt", "own-inline", &etcd_database(4096, pod_records(3, 10), meta_rows(7)));
+    check_corpus_file("scan", "own-tree", &with_digest(etcd_database(1024, rows, meta_rows(7))));
+    check_corpus_file(
+        "scan",
+        "own-inline",
+        &with_digest(etcd_database(4096, pod_records(3, 10), meta_rows(7))),
+    );
+    check_corpus_file("scan", "own-raw", &etcd_database(1024, pod_records(5, 10), meta_rows(7)));
 
     let requests = [mixed_requests(), enable_auth(), vec![alarm(true, 1)]].concat();
     let with_length =
         |request: &Vec<u8>| [&[u8::try_from(request.len()).unwrap()], &request[..]].concat();
-    keep("salvage", "own-requests", &requests.iter().flat_map(with_length).collect::<Vec<_>>());
-    keep("salvage", "own-segment", &Log::of(&requests).bytes());
-    keep("salvage", "own-tree", &etcd(1024, many(20, 200), meta(7)));
+    check_corpus_file(
+        "salvage",
+        "own-requests",
+        &requests.iter().flat_map(with_length).collect::<Vec<_>>(),
+    );
+    check_corpus_file("salvage", "own-segment", &WalBuilder::from_requests(&requests).bytes());
+    check_corpus_file(
+        "salvage",
+        "own-tree",
+        &etcd_database(1024, pod_records(20, 200), meta_rows(7)),
+    );
 
     let cluster = InitialCluster::parse("a=http://a:1,b=http://b:2,c=http://c:3").unwrap();
     let cluster = NewCluster::new(cluster, "token", &Sha256Digest::of(b"")).unwrap();
     let member = cluster.members()[0].clone();
-    keep("wal", "own", &wal::initial_segment(&cluster, member.id));
-    keep("snap", "own", &snap::initial_snapshot(&cluster));
-    keep("rows", "own-member", &member.json());
-    keep("rows", "own-put", &put(7, 1, "/key", b"value").1);
-    keep("rows", "own-key", &RowKey::put(Revision(7), 1).encode());
+    check_corpus_file("wal", "own", &wal::initial_segment(&cluster, member.id));
+    check_corpus_file("snap", "own", &snap::initial_snapshot(&cluster));
+    check_corpus_file("rows", "own-member", &member.json());
+    check_corpus_file("rows", "own-put", &put_record(7, 1, "/key", b"value").1);
+    check_corpus_file("rows", "own-key", &RowKey::put(Revision(7), 1).encode());
     let tombstone = RowKey { main: Revision(7), sub: 1, tombstone: true };
-    keep("rows", "own-tombstone", &tombstone.encode());
-    keep("rows", "real-put", b"\x0a\x03/t1\x10\x08\x18\x08\x20\x01\x2a\x01x");
-    keep("rows", "real-lease", b"\x08\x90\xfc\xe5\xca\xa3\xc0\xa8\xe0\x69\x10\x90\x1c");
+    check_corpus_file("rows", "own-tombstone", &tombstone.encode());
+    check_corpus_file("rows", "real-put", b"\x0a\x03/t1\x10\x08\x18\x08\x20\x01\x2a\x01x");
+    check_corpus_file(
+        "rows",
+        "real-lease",
+        b"\x08\x90\xfc\xe5\xca\xa3\xc0\xa8\xe0\x69\x10\x90\x1c",
+    );
 }

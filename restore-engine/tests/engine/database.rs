@@ -1,5 +1,6 @@
-//! The database half against files of real servers, planted defects and generated databases.
-use crate::support::{GOLDEN, golden};
+//! Tests of the bbolt reader and writer on real, corrupt and generated databases.
+
+use crate::support::{GOLDEN_FILES, read_golden};
 use etcdr_restore_engine::bolt::{Db, Root};
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::scan::{hash_kv, key_space, live_keys};
@@ -12,21 +13,22 @@ mod hostile;
 mod patching;
 mod writing;
 
-fn open(name: &str) -> Db<Vec<u8>> {
-    Db::open(golden(name)).unwrap()
+fn open_golden(name: &str) -> Db<Vec<u8>> {
+    Db::open(read_golden(name)).unwrap()
 }
 
 #[test]
-fn real_files_are_sound() {
-    for name in GOLDEN {
-        assert_eq!(crate::support::findings(&golden(name)), [], "{name}");
+fn real_files_pass_the_structure_check() {
+    for name in GOLDEN_FILES {
+        assert_eq!(crate::support::structure_findings(&read_golden(name)), [], "{name}");
     }
 }
 
 #[test]
-fn real_files_have_etcds_buckets() {
-    for name in GOLDEN {
-        let names: Vec<_> = open(name).buckets().unwrap().into_iter().map(|b| b.name).collect();
+fn real_files_contain_the_standard_buckets() {
+    for name in GOLDEN_FILES {
+        let names: Vec<_> =
+            open_golden(name).buckets().unwrap().into_iter().map(|bucket| bucket.name).collect();
         for bucket in [buckets::KEY, buckets::META, buckets::MEMBERS, buckets::LEASE] {
             assert!(names.iter().any(|name| name == bucket), "{name}: {names:?}");
         }
@@ -34,15 +36,15 @@ fn real_files_have_etcds_buckets() {
 }
 
 #[test]
-fn rows_and_lookups_agree() {
-    for name in GOLDEN {
-        let db = open(name);
+fn scans_and_lookups_agree() {
+    for name in GOLDEN_FILES {
+        let db = open_golden(name);
         for bucket in db.buckets().unwrap() {
-            let rows = crate::support::rows(&db, &bucket.name);
+            let rows = crate::support::bucket_rows(&db, &bucket.name);
             for (key, value) in &rows {
                 assert_eq!(db.get(&bucket, key).unwrap().as_ref(), Some(value));
-                let beside = [key.as_slice(), b"!"].concat();
-                assert_eq!(db.get(&bucket, &beside).unwrap(), None);
+                let absent_key = [key.as_slice(), b"!"].concat();
+                assert_eq!(db.get(&bucket, &absent_key).unwrap(), None);
             }
             assert_eq!(db.last(&bucket).unwrap(), rows.last().cloned());
         }
@@ -50,17 +52,17 @@ fn rows_and_lookups_agree() {
 }
 
 #[test]
-fn both_kinds_of_bucket_occur() {
-    let inline = |name: &str| {
-        let key = open(name).bucket(buckets::KEY).unwrap().unwrap();
+fn real_files_cover_inline_and_paged_buckets() {
+    let is_inline = |name: &str| {
+        let key = open_golden(name).bucket(buckets::KEY).unwrap().unwrap();
         matches!(key.root, Root::Inline { .. })
     };
-    assert!(inline("history-3.4.23.db"));
-    assert!(!inline("busy-3.5.30.db"));
+    assert!(is_inline("history-3.4.23.db"));
+    assert!(!is_inline("busy-3.5.30.db"));
 }
 
-// What the servers reported for these files.
-const HISTORY: [(i64, u32); 11] = [
+/// The revisions of the `history-*` files, with the HashKV values that etcd reported for them.
+const HISTORY_HASHES: [(i64, u32); 11] = [
     (2, 2_150_085_451),
     (3, 2_014_884_989),
     (4, 589_092_985),
@@ -75,7 +77,8 @@ const HISTORY: [(i64, u32); 11] = [
 ];
 
 #[test]
-fn hash_kv_is_what_the_servers_reported() {
+fn hash_kv_matches_the_values_reported_by_etcd() {
+    // Each case has a file name, a revision, the compact revision and the expected hash.
     let mut cases: Vec<(&str, i64, i64, u32)> = vec![
         ("compacted-3.4.23.db", 7, 6, 1_787_867_249),
         ("compacted-3.4.23.db", 12, 6, 1_877_774_896),
@@ -91,59 +94,64 @@ fn hash_kv_is_what_the_servers_reported() {
         ("busy-3.7.1.db", 53, 6, 1_531_258_939),
     ];
     for name in ["history-3.4.23.db", "history-3.5.30.db", "history-3.7.1.db"] {
-        cases.extend(HISTORY.map(|(revision, hash)| (name, revision, -1, hash)));
+        cases.extend(HISTORY_HASHES.map(|(revision, hash)| (name, revision, -1, hash)));
     }
+
     for (name, revision, compact, hash) in cases {
-        let db = open(name);
-        let got = hash_kv(&db, Some(Revision(revision))).unwrap();
-        assert_eq!((got.hash, got.compact_revision), (hash, compact), "{name} at {revision}");
-        assert_eq!(key_space(&db, Some(Revision(revision))).unwrap().hash, got);
+        let db = open_golden(name);
+        let actual = hash_kv(&db, Some(Revision(revision))).unwrap();
+        assert_eq!((actual.hash, actual.compact_revision), (hash, compact), "{name} at {revision}");
+        assert_eq!(key_space(&db, Some(Revision(revision))).unwrap().hash, actual);
     }
 }
 
 #[test]
-fn live_keys_follow_the_history() {
-    let db = open("history-3.5.30.db");
-    let at = |revision| live_keys(&db, Some(Revision(revision))).unwrap();
-    let got: Vec<_> = (2..=12).map(at).collect();
-    assert_eq!(got, [1, 1, 2, 3, 2, 3, 6, 7, 8, 9, 6]);
+fn live_key_count_is_correct_at_every_revision() {
+    let db = open_golden("history-3.5.30.db");
+    let count_at = |revision| live_keys(&db, Some(Revision(revision))).unwrap();
+    let actual: Vec<_> = (2..=12).map(count_at).collect();
+    assert_eq!(actual, [1, 1, 2, 3, 2, 3, 6, 7, 8, 9, 6]);
     assert_eq!(key_space(&db, None).unwrap().live_keys, 6);
 }
 
 #[test]
-fn revisions_outside_the_history_are_refused() {
-    let db = open("compacted-3.4.23.db");
-    for asked in [5, 13] {
-        let error = hash_kv(&db, Some(Revision(asked))).unwrap_err();
+fn compacted_and_future_revisions_are_rejected() {
+    let db = open_golden("compacted-3.4.23.db");
+    for revision in [5, 13] {
+        let error = hash_kv(&db, Some(Revision(revision))).unwrap_err();
         assert!(matches!(error, Error::NotCovered { .. }), "{error}");
     }
 }
 
 #[test]
-fn facts_are_read_out_of_the_bytes() {
-    let history = facts(&open("history-3.4.23.db")).unwrap();
+fn metadata_is_extracted_from_real_files() {
+    let history = facts(&open_golden("history-3.4.23.db")).unwrap();
     assert_eq!((history.revision, history.compact_revision), (Revision(12), None));
     assert_eq!((history.page_size, history.db_size, history.raft_term), (4096, 20480, None));
     assert!(history.raft_index.is_some());
-    let busy = facts(&open("busy-3.5.30.db")).unwrap();
+    let busy = facts(&open_golden("busy-3.5.30.db")).unwrap();
     assert_eq!((busy.revision, busy.compact_revision), (Revision(53), Some(Revision(6))));
     assert!(busy.raft_term.is_some());
     for (name, version) in [("busy-3.6.14.db", "3.6.0"), ("busy-3.7.1.db", "3.7.0")] {
-        assert_eq!(facts(&open(name)).unwrap().storage_version.as_deref(), Some(version), "{name}");
+        assert_eq!(
+            facts(&open_golden(name)).unwrap().storage_version.as_deref(),
+            Some(version),
+            "{name}"
+        );
     }
 }
 
 #[test]
-fn scanner_and_random_access_agree_however_the_file_is_cut() {
-    for name in GOLDEN {
-        let file = golden(name);
-        for size in [1, 7, 1000, 4096, 32768, 1 << 20] {
+fn scanner_matches_random_access_for_every_chunk_size() {
+    for name in GOLDEN_FILES {
+        let file = read_golden(name);
+        for chunk_size in [1, 7, 1000, 4096, 32768, 1 << 20] {
             let mut scanner = SnapshotScanner::new();
-            for chunk in file.chunks(size) {
+            for chunk in file.chunks(chunk_size) {
                 scanner.push(chunk).unwrap();
             }
             let scanned = scanner.finish().unwrap();
-            assert_eq!(scanned.facts, facts(&open(name)).unwrap(), "{name} by {size}");
+            assert_eq!(scanned.facts, facts(&open_golden(name)).unwrap(), "{name} by {chunk_size}");
             assert_eq!(scanned.plain_size, file.len() as u64);
             assert_eq!(scanned.plain_sha256, etcdr_schemas::Sha256Digest::of(&file));
         }

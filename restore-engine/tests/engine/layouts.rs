@@ -1,5 +1,8 @@
-//! Restores over data directories of every layout: what a restore cannot carry over is refused
-//! before anything moves, and everything else keeps its place, its owner and its links.
+//! Tests restores over existing data directories with various layouts.
+//!
+//! An unsupported layout must be rejected before anything is moved. A supported layout must keep
+//! its locations, owners and symbolic links.
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -31,7 +34,7 @@ fn snapshot() -> Vec<u8> {
     fs::read(path).unwrap()
 }
 
-fn planned(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan {
+fn plan_restore(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan {
     let source = Source::inspect("test".into(), snapshot(), None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
@@ -55,93 +58,97 @@ fn planned(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan {
     plan(RestoreRequest { source, options }).unwrap()
 }
 
-fn run_on(disk: &Disk, plan: &Plan) -> Result<RestoreReceipt, Error> {
+fn run_restore_on(disk: &Disk, plan: &Plan) -> Result<RestoreReceipt, Error> {
     let chunks = std::iter::once(Ok::<_, io::Error>(Bytes::from(snapshot())));
     restore_on(disk, plan, chunks, &now, &Hidden)
 }
 
-fn run(plan: &Plan) -> Result<RestoreReceipt, Error> {
-    run_on(&Disk::default(), plan)
+fn run_restore(plan: &Plan) -> Result<RestoreReceipt, Error> {
+    run_restore_on(&Disk::default(), plan)
 }
 
-/// What a path links to, its content, owner and mode.
-type Found = (Option<PathBuf>, Option<Vec<u8>>, u32, u32);
+/// A path's link target, file content, owner ID and mode.
+type PathState = (Option<PathBuf>, Option<Vec<u8>>, u32, u32);
 
-/// A place with the data directory `m` of a stopped member, marked as the old one.
-struct Old {
+/// A temporary directory that contains `m`, the data directory of a stopped member. Marker files
+/// named `old` in its `snap` and `wal` directories show where the original data ends up.
+struct Fixture {
     dir: TempDir,
 }
 
-impl Old {
+impl Fixture {
     fn new() -> Self {
-        let old = Self { dir: TempDir::new().unwrap() };
-        run(&planned(&old.at("m"), None, false)).unwrap();
-        fs::write(old.at("m/member/snap/old"), "old").unwrap();
-        fs::write(old.at("m/member/wal/old"), "old").unwrap();
+        let fixture = Self { dir: TempDir::new().unwrap() };
+        run_restore(&plan_restore(&fixture.path("m"), None, false)).unwrap();
+        fs::write(fixture.path("m/member/snap/old"), "old").unwrap();
+        fs::write(fixture.path("m/member/wal/old"), "old").unwrap();
         for receipt in ["m.etcdr-receipt.json", "m.etcdr-receipt.txt"] {
-            fs::remove_file(old.at(receipt)).unwrap();
+            fs::remove_file(fixture.path(receipt)).unwrap();
         }
-        old
+        fixture
     }
 
-    fn at(&self, path: &str) -> PathBuf {
+    fn path(&self, path: &str) -> PathBuf {
         self.dir.path().join(path)
     }
 
-    /// Moves a directory or file to `disk`, and leaves a link in its place.
-    fn link(&self, path: &str, to: &str) {
-        fs::create_dir_all(self.at(to).parent().unwrap()).unwrap();
-        fs::rename(self.at(path), self.at(to)).unwrap();
-        symlink(self.at(to), self.at(path)).unwrap();
+    /// Moves `path` to `to`, and leaves a symbolic link in its place.
+    fn move_and_link(&self, path: &str, to: &str) {
+        fs::create_dir_all(self.path(to).parent().unwrap()).unwrap();
+        fs::rename(self.path(path), self.path(to)).unwrap();
+        symlink(self.path(to), self.path(path)).unwrap();
     }
 
-    /// Every path, what it links to, its content, owner and mode.
-    fn tree(&self) -> BTreeMap<PathBuf, Found> {
-        let mut found = BTreeMap::new();
+    /// Returns the state of every path in the temporary directory.
+    fn read_tree(&self) -> BTreeMap<PathBuf, PathState> {
+        let mut tree = BTreeMap::new();
         let mut dirs = vec![self.dir.path().to_owned()];
         while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(dir).unwrap() {
                 let path = entry.unwrap().path();
                 let meta = path.symlink_metadata().unwrap();
-                let (link, content) = (fs::read_link(&path).ok(), fs::read(&path).ok());
+                let link_target = fs::read_link(&path).ok();
+                let content = fs::read(&path).ok();
                 if meta.is_dir() {
                     dirs.push(path.clone());
                 }
-                found.insert(path, (link, content, meta.uid(), meta.mode()));
+                tree.insert(path, (link_target, content, meta.uid(), meta.mode()));
             }
         }
-        found
+        tree
     }
 
-    /// Where the file `old` is, of the database's or of the log's directory.
-    fn old_files(&self) -> Vec<String> {
+    /// Returns the relative paths of the marker files.
+    fn marker_files(&self) -> Vec<String> {
         let base = self.dir.path();
-        let names = self.tree().into_iter().filter(|(path, found)| {
-            path.file_name().unwrap() == "old" && found.1.as_deref() == Some(b"old")
+        let names = self.read_tree().into_iter().filter(|(path, (_, content, _, _))| {
+            path.file_name().unwrap() == "old" && content.as_deref() == Some(b"old")
         });
         names.map(|(path, _)| path.strip_prefix(base).unwrap().display().to_string()).collect()
     }
 }
 
-type Arrange = fn(&Old);
+/// A function that rearranges the data directory into the layout under test.
+type SetUpLayout = fn(&Fixture);
 
-/// What a restore does with a layout.
+/// The expected result of restoring over a layout.
 enum Outcome {
-    /// It refuses, with these words in the error and its advice.
-    Refused(&'static [&'static str]),
-    /// It replaces, and afterwards the old files are here.
+    /// The restore fails, and the error or its advice contains these phrases.
+    Rejected(&'static [&'static str]),
+    /// The restore succeeds, and the marker files end up at these paths.
     Replaced(&'static [&'static str]),
 }
 
-/// A layout, the --wal-dir that is said, and what follows.
-type Case = (&'static str, Arrange, Option<&'static str>, Outcome);
+/// A test case: its name, its layout, the value of `--wal-dir`, and the expected outcome.
+type Case = (&'static str, SetUpLayout, Option<&'static str>, Outcome);
 
 fn cases() -> Vec<Case> {
-    use Outcome::{Refused, Replaced};
-    let elsewhere: Arrange = |old| fs::rename(old.at("m/member/wal"), old.at("ssd")).unwrap();
-    let outdated: Arrange = |old| {
-        // The log moved on elsewhere, with the database; a copy of it stayed behind.
-        let database = old.at("m/member/snap/db");
+    use Outcome::{Rejected, Replaced};
+    let wal_elsewhere: SetUpLayout =
+        |fixture| fs::rename(fixture.path("m/member/wal"), fixture.path("ssd")).unwrap();
+    let outdated_wal: SetUpLayout = |fixture| {
+        // Simulate a database that advanced with a WAL elsewhere, leaving a stale WAL inside.
+        let database = fixture.path("m/member/snap/db");
         fs::write(database, snapshot()).unwrap();
     };
     vec![
@@ -154,10 +161,10 @@ fn cases() -> Vec<Case> {
                 "m.etcdr-moved-20261122T070000Z/member/wal/old",
             ]),
         ),
-        ("log elsewhere", elsewhere, None, Refused(&["--wal-dir", "replay the old WAL"])),
+        ("log elsewhere", wal_elsewhere, None, Rejected(&["--wal-dir", "replay the old WAL"])),
         (
             "log elsewhere, named",
-            elsewhere,
+            wal_elsewhere,
             Some("ssd"),
             Replaced(&[
                 "m.etcdr-moved-20261122T070000Z/member/snap/old",
@@ -166,23 +173,23 @@ fn cases() -> Vec<Case> {
         ),
         (
             "log elsewhere, inside from now on",
-            elsewhere,
+            wal_elsewhere,
             Some("m/member/wal"),
             Replaced(&["m.etcdr-moved-20261122T070000Z/member/snap/old", "ssd/old"]),
         ),
         (
             "an empty log directory inside",
-            |old| {
-                fs::rename(old.at("m/member/wal"), old.at("ssd")).unwrap();
-                fs::create_dir(old.at("m/member/wal")).unwrap();
+            |fixture| {
+                fs::rename(fixture.path("m/member/wal"), fixture.path("ssd")).unwrap();
+                fs::create_dir(fixture.path("m/member/wal")).unwrap();
             },
             None,
-            Refused(&["no write-ahead log"]),
+            Rejected(&["no write-ahead log"]),
         ),
-        ("an outdated log inside", outdated, None, Refused(&["ends at index 1", "--wal-dir"])),
+        ("an outdated log inside", outdated_wal, None, Rejected(&["ends at index 1", "--wal-dir"])),
         (
             "an outdated log inside, known to be the one",
-            outdated,
+            outdated_wal,
             Some("m/member/wal"),
             Replaced(&[
                 "m.etcdr-moved-20261122T070000Z/member/snap/old",
@@ -191,7 +198,7 @@ fn cases() -> Vec<Case> {
         ),
         (
             "member/wal is a link",
-            |old| old.link("m/member/wal", "disk/wal"),
+            |fixture| fixture.move_and_link("m/member/wal", "disk/wal"),
             None,
             Replaced(&[
                 "disk/wal/.etcdr-moved-20261122T070000Z/old",
@@ -200,7 +207,7 @@ fn cases() -> Vec<Case> {
         ),
         (
             "member/wal is a link, and its end is named",
-            |old| old.link("m/member/wal", "disk/wal"),
+            |fixture| fixture.move_and_link("m/member/wal", "disk/wal"),
             Some("disk/wal"),
             Replaced(&[
                 "disk/wal/.etcdr-moved-20261122T070000Z/old",
@@ -209,7 +216,7 @@ fn cases() -> Vec<Case> {
         ),
         (
             "member/snap is a link",
-            |old| old.link("m/member/snap", "disk/snap"),
+            |fixture| fixture.move_and_link("m/member/snap", "disk/snap"),
             None,
             Replaced(&[
                 "disk/snap/.etcdr-moved-20261122T070000Z/old",
@@ -218,7 +225,7 @@ fn cases() -> Vec<Case> {
         ),
         (
             "member is a link",
-            |old| old.link("m/member", "disk/member"),
+            |fixture| fixture.move_and_link("m/member", "disk/member"),
             None,
             Replaced(&[
                 "disk/member/.etcdr-moved-20261122T070000Z/snap/old",
@@ -227,9 +234,9 @@ fn cases() -> Vec<Case> {
         ),
         (
             "member and member/wal are links",
-            |old| {
-                old.link("m/member/wal", "ssd/wal");
-                old.link("m/member", "disk/member");
+            |fixture| {
+                fixture.move_and_link("m/member/wal", "ssd/wal");
+                fixture.move_and_link("m/member", "disk/member");
             },
             None,
             Replaced(&[
@@ -239,7 +246,7 @@ fn cases() -> Vec<Case> {
         ),
         (
             "the data directory is a link",
-            |old| old.link("m", "disk/m"),
+            |fixture| fixture.move_and_link("m", "disk/m"),
             None,
             Replaced(&[
                 "disk/m.etcdr-moved-20261122T070000Z/member/snap/old",
@@ -248,102 +255,109 @@ fn cases() -> Vec<Case> {
         ),
         (
             "the database is a link",
-            |old| old.link("m/member/snap/db", "disk/db"),
+            |fixture| fixture.move_and_link("m/member/snap/db", "disk/db"),
             None,
-            Refused(&["symbolic link to a file"]),
+            Rejected(&["symbolic link to a file"]),
         ),
         (
             "the log's disk is not mounted",
-            |old| {
-                old.link("m/member/wal", "disk/wal");
-                fs::remove_dir_all(old.at("disk/wal")).unwrap();
+            |fixture| {
+                fixture.move_and_link("m/member/wal", "disk/wal");
+                fs::remove_dir_all(fixture.path("disk/wal")).unwrap();
             },
             None,
-            Refused(&["broken symbolic link", "mount the disk"]),
+            Rejected(&["broken symbolic link", "mount the disk"]),
         ),
         (
             "the data directory's disk is not mounted",
-            |old| {
-                old.link("m", "disk/m");
-                fs::remove_dir_all(old.at("disk")).unwrap();
+            |fixture| {
+                fixture.move_and_link("m", "disk/m");
+                fs::remove_dir_all(fixture.path("disk")).unwrap();
             },
             None,
-            Refused(&["broken symbolic link", "mount the disk"]),
+            Rejected(&["broken symbolic link", "mount the disk"]),
         ),
     ]
 }
 
 #[test]
-fn every_layout_is_refused_untouched_or_keeps_its_shape() {
-    for (name, arrange, wal_dir, outcome) in cases() {
-        let old = Old::new();
-        arrange(&old);
-        let wal_dir = wal_dir.map(|dir| old.at(dir));
-        let plan = planned(&old.at("m"), wal_dir.as_deref(), true);
-        let before = old.tree();
-        let links = |old: &Old| {
-            let tree = old.tree().into_iter();
-            tree.filter_map(|(path, found)| Some((path, found.0?))).collect::<Vec<_>>()
+fn every_layout_is_preserved_or_rejected_without_changes() {
+    for (name, set_up_layout, wal_dir, outcome) in cases() {
+        let fixture = Fixture::new();
+        set_up_layout(&fixture);
+        let wal_dir = wal_dir.map(|dir| fixture.path(dir));
+        let plan = plan_restore(&fixture.path("m"), wal_dir.as_deref(), true);
+
+        let before = fixture.read_tree();
+        let links = |fixture: &Fixture| {
+            let tree = fixture.read_tree().into_iter();
+            tree.filter_map(|(path, (target, ..))| Some((path, target?))).collect::<Vec<_>>()
         };
-        let linked = links(&old);
-        let checked = preflight(&plan);
-        assert!(old.tree() == before, "{name}: a check has changed something");
-        match (run(&plan), outcome) {
-            (Err(error), Outcome::Refused(parts)) => {
-                assert!(old.tree() == before, "{name}: refused and changed");
-                assert_eq!(checked.unwrap_err().to_string(), error.to_string(), "{name}");
-                let said = format!("{error} {}", error.diagnosis().next);
-                for part in parts {
-                    assert!(said.contains(part), "{name}: {part:?} is not in {said}");
+        let links_before = links(&fixture);
+
+        let preflight_result = preflight(&plan);
+        assert!(fixture.read_tree() == before, "{name}: a check has changed something");
+
+        match (run_restore(&plan), outcome) {
+            (Err(error), Outcome::Rejected(phrases)) => {
+                assert!(fixture.read_tree() == before, "{name}: refused and changed");
+                assert_eq!(preflight_result.unwrap_err().to_string(), error.to_string(), "{name}");
+                let message = format!("{error} {}", error.diagnosis().next);
+                for phrase in phrases {
+                    assert!(message.contains(phrase), "{name}: {phrase:?} is not in {message}");
                 }
             }
             (Ok(_), Outcome::Replaced(files)) => {
-                assert_eq!(old.old_files(), files, "{name}");
-                assert_eq!(links(&old), linked, "{name}: a link has changed");
-                let log = wal_dir.filter(|dir| *dir == old.at("ssd"));
-                let found = check::data_dir(&old.at("m"), log.as_deref(), &Hidden).unwrap();
-                assert_eq!(found.findings, [], "{name}");
-                assert!(!old.at("m/member/snap/old").exists(), "{name}");
+                assert_eq!(fixture.marker_files(), files, "{name}");
+                assert_eq!(links(&fixture), links_before, "{name}: a link has changed");
+                let external_wal = wal_dir.filter(|dir| *dir == fixture.path("ssd"));
+                let verdict =
+                    check::data_dir(&fixture.path("m"), external_wal.as_deref(), &Hidden).unwrap();
+                assert_eq!(verdict.findings, [], "{name}");
+                assert!(!fixture.path("m/member/snap/old").exists(), "{name}");
             }
-            (Ok(_), Outcome::Refused(_)) => panic!("{name}: was not refused"),
+            (Ok(_), Outcome::Rejected(_)) => panic!("{name}: was not refused"),
             (Err(error), Outcome::Replaced(_)) => panic!("{name}: {error}"),
         }
     }
 }
 
-/// Stopped between any two steps, the old files are somewhere, and after an error where they were.
+/// A kill at any step loses no old file, and a single error leaves the old files in place.
 #[test]
 #[ignore = "extended: exhaustive loop"]
-fn nothing_old_is_lost_at_any_step_whatever_the_layout() {
-    let layouts: [Arrange; 3] = [
-        |old| old.link("m/member/wal", "disk/wal"),
-        |old| {
-            old.link("m/member/snap", "disk/snap");
-            old.link("m/member/wal", "ssd/wal");
+fn old_data_survives_a_failure_at_any_step_in_linked_layouts() {
+    let layouts: [SetUpLayout; 3] = [
+        |fixture| fixture.move_and_link("m/member/wal", "disk/wal"),
+        |fixture| {
+            fixture.move_and_link("m/member/snap", "disk/snap");
+            fixture.move_and_link("m/member/wal", "ssd/wal");
         },
-        |old| old.link("m/member", "disk/member"),
+        |fixture| fixture.move_and_link("m/member", "disk/member"),
     ];
-    for (number, arrange) in layouts.into_iter().enumerate() {
-        for dies in [true, false] {
-            for stop in 0.. {
-                let old = Old::new();
-                arrange(&old);
-                let before = old.old_files();
+    for (number, set_up_layout) in layouts.into_iter().enumerate() {
+        for is_killed in [true, false] {
+            for failing_step in 0.. {
+                let fixture = Fixture::new();
+                set_up_layout(&fixture);
+                let before = fixture.marker_files();
+
                 let steps = Arc::new(AtomicUsize::new(0));
                 let counter = Arc::clone(&steps);
                 let disk = Disk::watched(move |_| {
                     let step = counter.fetch_add(1, Ordering::SeqCst);
-                    let fails = if dies { step >= stop } else { step == stop };
+                    let fails = if is_killed { step >= failing_step } else { step == failing_step };
                     if fails { Err(io::Error::other("stopped")) } else { Ok(()) }
                 });
-                let done = run_on(&disk, &planned(&old.at("m"), None, true));
-                let after = old.old_files();
-                assert_eq!(after.len(), 2, "layout {number}, step {stop}: {after:?}");
-                if !dies && done.is_err() {
-                    assert_eq!(after, before, "layout {number}, step {stop}");
+
+                let result = run_restore_on(&disk, &plan_restore(&fixture.path("m"), None, true));
+                let after = fixture.marker_files();
+                assert_eq!(after.len(), 2, "layout {number}, step {failing_step}: {after:?}");
+                if !is_killed && result.is_err() {
+                    assert_eq!(after, before, "layout {number}, step {failing_step}");
                 }
-                if steps.load(Ordering::SeqCst) <= stop {
-                    assert!(stop > 20, "only {stop} steps");
+
+                if steps.load(Ordering::SeqCst) <= failing_step {
+                    assert!(failing_step > 20, "only {failing_step} steps");
                     break;
                 }
             }
@@ -352,12 +366,16 @@ fn nothing_old_is_lost_at_any_step_whatever_the_layout() {
 }
 
 #[test]
-fn what_fills_or_starts_during_a_restore_is_not_moved() {
-    let old = Old::new();
-    let database = old.at("m/member/snap/db");
-    let began = Arc::new(AtomicUsize::new(0));
-    let held = Arc::new(Mutex::new(None));
-    let (counter, holder, path) = (Arc::clone(&began), Arc::clone(&held), database.clone());
+fn database_locked_during_the_restore_is_not_moved() {
+    let fixture = Fixture::new();
+    let database = fixture.path("m/member/snap/db");
+    let steps = Arc::new(AtomicUsize::new(0));
+    let locked_file = Arc::new(Mutex::new(None));
+
+    // Lock the old database partway through the restore, as a starting etcd would.
+    let counter = Arc::clone(&steps);
+    let holder = Arc::clone(&locked_file);
+    let path = database.clone();
     let disk = Disk::watched(move |_| {
         if counter.fetch_add(1, Ordering::SeqCst) == 5 {
             let file = fs::File::open(&path).unwrap();
@@ -366,133 +384,157 @@ fn what_fills_or_starts_during_a_restore_is_not_moved() {
         }
         Ok(())
     });
-    let error = run_on(&disk, &planned(&old.at("m"), None, true)).unwrap_err();
+
+    let error = run_restore_on(&disk, &plan_restore(&fixture.path("m"), None, true)).unwrap_err();
     assert!(matches!(error, Error::Busy { .. }), "{error}");
-    assert_eq!(old.old_files(), ["m/member/snap/old", "m/member/wal/old"]);
+    assert_eq!(fixture.marker_files(), ["m/member/snap/old", "m/member/wal/old"]);
 }
 
-/// An etcd that starts between the last look and the renames finds the database locked and waits
-/// with the file open. It gets its directory back: else it would run the old database with the new
-/// log.
+/// An etcd that starts between the last check and the renames waits for the database lock with the
+/// file open. The restore must roll back, or that etcd would run the old database with the new WAL.
 #[test]
-fn what_opens_a_database_while_it_is_moved_gets_it_back() {
-    let layouts: [(&str, Arrange); 4] = [
+fn restore_is_rolled_back_if_a_file_is_opened_during_the_move() {
+    let layouts: [(&str, SetUpLayout); 4] = [
         ("as etcd makes it", |_| ()),
-        ("the data directory is a link", |old| old.link("m", "disk/m")),
-        ("member/wal is a link", |old| old.link("m/member/wal", "disk/wal")),
-        ("member is a link", |old| old.link("m/member", "disk/member")),
+        ("the data directory is a link", |fixture| fixture.move_and_link("m", "disk/m")),
+        ("member/wal is a link", |fixture| fixture.move_and_link("m/member/wal", "disk/wal")),
+        ("member is a link", |fixture| fixture.move_and_link("m/member", "disk/member")),
     ];
-    for (name, arrange) in layouts {
-        for (file, exchanges) in [("db", true), ("db", false), ("wal", true), ("wal", false)] {
-            let old = Old::new();
-            arrange(&old);
-            let before = old.tree();
+    for (name, set_up_layout) in layouts {
+        for (file, supports_exchange) in
+            [("db", true), ("db", false), ("wal", true), ("wal", false)]
+        {
+            let fixture = Fixture::new();
+            set_up_layout(&fixture);
+            let before = fixture.read_tree();
             let segment = "0000000000000000-0000000000000000.wal";
-            let opened = match file {
-                "db" => old.at("m/member/snap/db"),
-                _ => old.at("m/member/wal").join(segment),
+            let path_to_open = match file {
+                "db" => fixture.path("m/member/snap/db"),
+                _ => fixture.path("m/member/wal").join(segment),
             };
-            let (base, holder) = (old.dir.path().to_owned(), Arc::new(Mutex::new(None)));
+
+            let base = fixture.dir.path().to_owned();
+            let holder = Arc::new(Mutex::new(None));
             let held = Arc::clone(&holder);
             let disk = Disk::watched(move |step| {
-                let ours = |path: &Path| path.to_string_lossy().contains(".etcdr-");
-                let moves = match step {
+                let is_etcdr_path = |path: &Path| path.to_string_lossy().contains(".etcdr-");
+                let moves_old_data = match step {
                     Step::Exchange(..) => true,
-                    Step::Rename(from, _) => from.starts_with(&base) && !ours(from),
+                    Step::Rename(from, _) => from.starts_with(&base) && !is_etcdr_path(from),
                     _ => false,
                 };
                 let mut held = held.lock().unwrap();
-                if moves && held.is_none() {
-                    let open = fs::File::open(&opened).unwrap();
-                    if opened.ends_with("db") {
+                if moves_old_data && held.is_none() {
+                    let open = fs::File::open(&path_to_open).unwrap();
+                    if path_to_open.ends_with("db") {
                         assert!(open.try_lock().is_err(), "an etcd would not wait");
                     }
                     *held = Some(open);
                 }
                 match step {
-                    Step::Exchange(..) if !exchanges => Err(io::ErrorKind::Unsupported.into()),
+                    Step::Exchange(..) if !supports_exchange => {
+                        Err(io::ErrorKind::Unsupported.into())
+                    }
                     _ => Ok(()),
                 }
             });
-            let error = run_on(&disk, &planned(&old.at("m"), None, true)).unwrap_err();
+
+            let error =
+                run_restore_on(&disk, &plan_restore(&fixture.path("m"), None, true)).unwrap_err();
             assert!(holder.lock().unwrap().is_some(), "{name}: nothing was moved");
             assert!(error.to_string().contains("opened its files"), "{name}: {error}");
-            assert!(old.tree() == before, "{name}, {file}, {exchanges}: not as it was");
+            assert!(
+                fixture.read_tree() == before,
+                "{name}, {file}, {supports_exchange}: not as it was"
+            );
         }
     }
 }
 
-fn remarks(plan: &Plan) -> Remarks {
+fn preflight_remarks(plan: &Plan) -> Remarks {
     preflight(plan).unwrap()
 }
 
 #[test]
-fn owner_mode_and_attributes_are_those_of_what_is_replaced() {
-    // Only root can give files away. Another user's own id shows the rest.
-    let root = fs::metadata("/proc/self").unwrap().uid() == 0;
-    let owner = if root { 65534 } else { fs::metadata("/proc/self").unwrap().uid() };
-    for linked in [false, true] {
-        let old = Old::new();
-        if linked {
-            old.link("m/member/wal", "disk/wal");
+fn owner_mode_and_attributes_are_copied_from_the_replaced_files() {
+    // Only root can change a file's owner. Other users run the remaining checks with their own ID.
+    let is_root = fs::metadata("/proc/self").unwrap().uid() == 0;
+    let owner = if is_root { 65534 } else { fs::metadata("/proc/self").unwrap().uid() };
+    for is_linked in [false, true] {
+        let fixture = Fixture::new();
+        if is_linked {
+            fixture.move_and_link("m/member/wal", "disk/wal");
         }
-        let given: Vec<_> = old.tree().into_keys().collect();
-        for path in &given {
+        let paths: Vec<_> = fixture.read_tree().into_keys().collect();
+        for path in &paths {
             std::os::unix::fs::lchown(path, Some(owner), Some(owner)).unwrap();
         }
-        let mode = |path: &str, mode| {
-            fs::set_permissions(old.at(path), fs::Permissions::from_mode(mode)).unwrap();
+
+        let set_mode = |path: &str, mode| {
+            fs::set_permissions(fixture.path(path), fs::Permissions::from_mode(mode)).unwrap();
         };
-        mode("m", 0o750);
-        mode("m/member", 0o710);
-        mode("m/member/snap/db", 0o640);
-        let note = [(old.at("m"), "user.note"), (old.at("m/member/snap/db"), "user.checksum")];
-        for (path, name) in &note {
+        set_mode("m", 0o750);
+        set_mode("m/member", 0o710);
+        set_mode("m/member/snap/db", 0o640);
+        let attributes =
+            [(fixture.path("m"), "user.note"), (fixture.path("m/member/snap/db"), "user.checksum")];
+        for (path, name) in &attributes {
             let flags = rustix::fs::XattrFlags::empty();
             rustix::fs::setxattr(path, *name, b"value", flags).unwrap();
         }
-        let plan = planned(&old.at("m"), None, true);
-        let notes = remarks(&plan).notes.join("\n");
-        if root {
+
+        let plan = plan_restore(&fixture.path("m"), None, true);
+        let notes = preflight_remarks(&plan).notes.join("\n");
+        if is_root {
             assert!(notes.contains("65534:65534"), "{notes}");
         }
-        let receipt = run(&plan).unwrap();
+        let receipt = run_restore(&plan).unwrap();
         assert_eq!(receipt.plan.warnings, Vec::<String>::new());
-        let tree = old.tree();
-        for (path, (link, _, uid, _)) in &tree {
-            let ours = path.to_string_lossy().contains("receipt") || path.ends_with("disk");
-            assert!(ours || link.is_some() || *uid == owner, "{} is {uid}'s", path.display());
+
+        let tree = fixture.read_tree();
+        for (path, (link_target, _, uid, _)) in &tree {
+            let is_exempt = path.to_string_lossy().contains("receipt") || path.ends_with("disk");
+            assert!(
+                is_exempt || link_target.is_some() || *uid == owner,
+                "{} is {uid}'s",
+                path.display()
+            );
         }
-        let mode = |path: &str| tree[&old.at(path)].3 & 0o7777;
+        let mode = |path: &str| tree[&fixture.path(path)].3 & 0o7777;
         assert_eq!((mode("m"), mode("m/member"), mode("m/member/snap")), (0o750, 0o710, 0o700));
         assert_eq!(mode("m/member/snap/db"), 0o640);
-        let value = |path: &str, name: &str| {
+
+        let read_attribute = |path: &str, name: &str| {
             let mut buffer = [0; 16];
-            let length = rustix::fs::getxattr(old.at(path), name, &mut buffer).ok()?;
+            let length = rustix::fs::getxattr(fixture.path(path), name, &mut buffer).ok()?;
             Some(buffer[..length].to_vec())
         };
-        assert_eq!(value("m", "user.note").as_deref(), Some(&b"value"[..]));
-        // It described the old content.
-        assert_eq!(value("m/member/snap/db", "user.checksum"), None);
+        assert_eq!(read_attribute("m", "user.note").as_deref(), Some(&b"value"[..]));
+        // The old database's attribute described its content, so the attribute is not copied.
+        assert_eq!(read_attribute("m/member/snap/db", "user.checksum"), None);
     }
 }
 
 #[test]
-fn files_in_a_new_directory_come_with_the_command_that_gives_them_away() {
+fn restore_into_a_new_directory_suggests_a_chown_command() {
     let dir = TempDir::new().unwrap();
-    let at = |name: &str| dir.path().join(name);
-    let said = remarks(&planned(&at("it's"), Some(&at("log")), false)).notes.join("\n");
-    let quoted = at("it's").display().to_string().replace('\'', r"'\''");
-    let command = format!("chown -R etcd:etcd '{quoted}' {}", at("log").display());
-    assert!(said.contains(&command), "{said}");
-    // An empty directory that is there has an owner: nothing is left to be done.
-    fs::create_dir(at("volume")).unwrap();
-    let said = remarks(&planned(&at("volume"), Some(&at("log")), false)).notes.join("\n");
-    assert!(!said.contains("chown"), "{said}");
+    let path = |name: &str| dir.path().join(name);
+    let notes =
+        preflight_remarks(&plan_restore(&path("it's"), Some(&path("log")), false)).notes.join("\n");
+    let quoted = path("it's").display().to_string().replace('\'', r"'\''");
+    let command = format!("chown -R etcd:etcd '{quoted}' {}", path("log").display());
+    assert!(notes.contains(&command), "{notes}");
+
+    // An existing empty directory already has an owner, so no `chown` is needed.
+    fs::create_dir(path("volume")).unwrap();
+    let notes = preflight_remarks(&plan_restore(&path("volume"), Some(&path("log")), false))
+        .notes
+        .join("\n");
+    assert!(!notes.contains("chown"), "{notes}");
 }
 
 #[test]
-fn a_new_log_directory_gets_the_owner_of_the_data_directory() {
+fn new_wal_directory_gets_the_owner_of_the_data_directory() {
     if fs::metadata("/proc/self").unwrap().uid() != 0 {
         return;
     }
@@ -500,26 +542,35 @@ fn a_new_log_directory_gets_the_owner_of_the_data_directory() {
     let [data, log] = ["data", "log"].map(|name| dir.path().join(name));
     fs::create_dir(&data).unwrap();
     std::os::unix::fs::chown(&data, Some(65534), Some(65534)).unwrap();
-    run(&planned(&data, Some(&log), false)).unwrap();
+    run_restore(&plan_restore(&data, Some(&log), false)).unwrap();
     assert_eq!(fs::metadata(&log).unwrap().uid(), 65534);
     assert_eq!(fs::metadata(data.join("member/snap/db")).unwrap().uid(), 65534);
 }
 
 #[test]
-fn what_only_the_start_command_can_say_is_said() {
+fn preflight_explains_the_required_wal_dir_setting() {
     let dir = TempDir::new().unwrap();
-    let said = remarks(&planned(&dir.path().join("m"), None, false));
-    assert!(said.notes.iter().any(|note| note.contains("ETCD_WAL_DIR")), "{said:?}");
-    let old = Old::new();
-    let said = remarks(&planned(&old.at("m"), None, true));
-    assert!(!said.notes.iter().any(|note| note.contains("ETCD_WAL_DIR")), "{said:?}");
-    let said = remarks(&planned(&old.at("m"), Some(&old.at("ssd")), true));
-    assert!(said.notes.iter().any(|note| note.contains("Start etcd with --wal-dir")), "{said:?}");
-    // The log is not where it is said to be: a wrong path, or a disk that was replaced.
-    fs::remove_dir_all(old.at("m/member/wal")).unwrap();
-    let said = remarks(&planned(&old.at("m"), Some(&old.at("ssd")), true));
-    assert!(said.warnings.iter().any(|text| text.contains("was not found")), "{said:?}");
-    let error = preflight(&planned(&old.at("m"), None, true)).unwrap_err();
-    let elsewhere = matches!(error, Error::Layout { obstacle: Obstacle::LogElsewhere { .. }, .. });
-    assert!(elsewhere, "{error}");
+    let remarks = preflight_remarks(&plan_restore(&dir.path().join("m"), None, false));
+    assert!(remarks.notes.iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
+
+    let fixture = Fixture::new();
+    let remarks = preflight_remarks(&plan_restore(&fixture.path("m"), None, true));
+    assert!(!remarks.notes.iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
+
+    let remarks =
+        preflight_remarks(&plan_restore(&fixture.path("m"), Some(&fixture.path("ssd")), true));
+    assert!(
+        remarks.notes.iter().any(|note| note.contains("Start etcd with --wal-dir")),
+        "{remarks:?}"
+    );
+
+    // The WAL is not at the given path, because the path is wrong or the disk was replaced.
+    fs::remove_dir_all(fixture.path("m/member/wal")).unwrap();
+    let remarks =
+        preflight_remarks(&plan_restore(&fixture.path("m"), Some(&fixture.path("ssd")), true));
+    assert!(remarks.warnings.iter().any(|text| text.contains("was not found")), "{remarks:?}");
+    let error = preflight(&plan_restore(&fixture.path("m"), None, true)).unwrap_err();
+    let is_wal_elsewhere =
+        matches!(error, Error::Layout { obstacle: Obstacle::LogElsewhere { .. }, .. });
+    assert!(is_wal_elsewhere, "{error}");
 }

@@ -1,4 +1,6 @@
-//! The engine on real and on damaged databases: one program, because each takes its time to build.
+//! Integration tests of the restore engine on real and corrupt databases.
+//!
+//! All tests are in one binary, because building each additional binary is slow.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 
 mod corpus;

@@ -1,9 +1,12 @@
-//! Databases that are written anew, against a model of the whole history.
+//! Tests rebuilt databases against a model of the full revision history.
 //!
-//! Goal: a rebuilt store answers every read at every revision that it still covers as the source
-//! did, but for what was asked to be left out; nothing of what was left out survives in the file.
-//! Method: random histories with transactions, deletions, re-creations, leases and compactions are
-//! written as etcd stores them, restored through every selection, and read back row by row.
+//! At every revision that it still covers, a rebuilt database must return the same data as its
+//! source, minus the excluded keys. No excluded data may remain in the file.
+//!
+//! The tests generate random histories with transactions, deletions, re-created keys, leases and
+//! compactions. They store each history as etcd would, restore it with a random selection, and read
+//! the result back record by record.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
@@ -25,15 +28,19 @@ use proptest::prelude::*;
 use prost::Message as _;
 use tempfile::TempDir;
 
-use crate::support::{GOLDEN, Row, etcd, golden, many, meta, put, rows, with_digest};
+use crate::support::{
+    GOLDEN_FILES, Row, bucket_rows, etcd_database, meta_rows, pod_records, put_record, read_golden,
+    with_digest,
+};
 
-fn at(seconds: i64) -> DateTime<Utc> {
+fn unix_time(seconds: i64) -> DateTime<Utc> {
     Utc.timestamp_opt(seconds, 0).unwrap()
 }
 
+/// The current time in these tests, in seconds since the Unix epoch.
 const NOW: i64 = 1_800_000_000;
 
-fn request(file: &[u8], dir: &Path, selection: Selection) -> RestoreRequest {
+fn restore_request(file: &[u8], dir: &Path, selection: Selection) -> RestoreRequest {
     let source = Source::inspect("test".into(), file.to_vec(), None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
@@ -52,45 +59,51 @@ fn request(file: &[u8], dir: &Path, selection: Selection) -> RestoreRequest {
         skip_hash_check: false,
         keep_alarms: false,
         selection,
-        now: at(NOW),
+        now: unix_time(NOW),
     };
     RestoreRequest { source, options }
 }
 
-/// The result of a restore.
-struct Restored {
+/// The receipt of a restore and the bytes of the restored database.
+struct RestoreOutput {
     receipt: RestoreReceipt,
     bytes: Vec<u8>,
 }
 
-impl Restored {
+impl RestoreOutput {
     fn db(&self) -> Db<Vec<u8>> {
         Db::open(self.bytes.clone()).unwrap()
     }
 }
 
-fn carry_out(file: &[u8], request: RestoreRequest) -> Result<Restored, Error> {
+/// Plans and executes a restore, and asserts that the resulting data directory is valid.
+fn execute_request(file: &[u8], request: RestoreRequest) -> Result<RestoreOutput, Error> {
     let chunks: Vec<_> = file.chunks(5000).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
     let data_dir = request.options.targets[0].data_dir.clone();
-    let receipt = restore(&plan(request)?, chunks.into_iter(), &|| at(NOW), &Hidden)?;
+    let receipt = restore(&plan(request)?, chunks.into_iter(), &|| unix_time(NOW), &Hidden)?;
+
     let verdict = check::data_dir(&data_dir, None, &Hidden).unwrap();
     assert_eq!(verdict.findings, []);
-    Ok(Restored { receipt, bytes: fs::read(data_dir.join("member/snap/db")).unwrap() })
+    Ok(RestoreOutput { receipt, bytes: fs::read(data_dir.join("member/snap/db")).unwrap() })
 }
 
-fn run(file: &[u8], selection: Selection) -> Result<Restored, Error> {
+/// Restores `file` into a temporary directory, and asserts that no temporary files remain.
+fn restore_with(file: &[u8], selection: Selection) -> Result<RestoreOutput, Error> {
     let dir = TempDir::new().unwrap();
-    let restored = carry_out(file, request(file, dir.path(), selection))?;
-    let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(left.len(), 3, "the member and two receipts: {left:?}");
+    let restored = execute_request(file, restore_request(file, dir.path(), selection))?;
+
+    let names: Vec<_> =
+        fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(names.len(), 3, "the member and two receipts: {names:?}");
     Ok(restored)
 }
 
-fn rebuild() -> Selection {
+/// Returns a selection that rebuilds the database without excluding anything.
+fn full_rebuild() -> Selection {
     Selection { rebuild: true, ..Selection::default() }
 }
 
-// ---- The model ----
+// Reference model
 
 /// One change of one key in a transaction.
 #[derive(Debug, Clone)]
@@ -99,24 +112,27 @@ enum Op {
     Delete,
 }
 
-/// Transactions in order; the first one is revision 2.
+/// Transactions in order, starting at revision 2. Each operation is paired with an index into
+/// [`KEYS`].
 type Transactions = Vec<Vec<(usize, Op)>>;
 
 const KEYS: [&str; 6] = ["/a/1", "/a/2", "/b/1", "/b/22", "c", "/a"];
 
-/// Key to its value, at each revision from 1 on.
+/// The live keys and their values, indexed by revision.
 type States = Vec<BTreeMap<String, KeyValue>>;
 
-/// Without deletions of what is not there, which leave nothing and raise no revision.
-fn effective(transactions: Transactions) -> Transactions {
-    let mut there = BTreeSet::new();
+/// Removes deletions of keys that do not exist. etcd stores no record and creates no revision for
+/// them.
+fn remove_no_op_deletes(transactions: Transactions) -> Transactions {
+    let mut live_keys = BTreeSet::new();
     let mut keep = |(key, op): &(usize, Op)| match op {
         Op::Put { .. } => {
-            there.insert(*key);
+            live_keys.insert(*key);
             true
         }
-        Op::Delete => there.remove(key),
+        Op::Delete => live_keys.remove(key),
     };
+
     let mut kept = Vec::new();
     for mut transaction in transactions {
         transaction.retain(&mut keep);
@@ -126,7 +142,8 @@ fn effective(transactions: Transactions) -> Transactions {
     kept
 }
 
-fn states(transactions: &Transactions) -> States {
+/// Returns the state of the key space at every revision.
+fn states_by_revision(transactions: &Transactions) -> States {
     let mut states: States = vec![BTreeMap::new(), BTreeMap::new()];
     for (number, transaction) in transactions.iter().enumerate() {
         let main = i64::try_from(number).unwrap() + 2;
@@ -154,9 +171,9 @@ fn states(transactions: &Transactions) -> States {
     states
 }
 
-/// Rows as etcd stores them, before any compaction.
-fn history(transactions: &Transactions) -> Vec<Row> {
-    let mut found = Vec::new();
+/// Returns the MVCC records that etcd stores for `transactions`, before any compaction.
+fn history_records(transactions: &Transactions) -> Vec<Row> {
+    let mut records = Vec::new();
     let mut state: BTreeMap<String, (i64, i64)> = BTreeMap::new();
     for (number, transaction) in transactions.iter().enumerate() {
         let main = i64::try_from(number).unwrap() + 2;
@@ -170,7 +187,9 @@ fn history(transactions: &Transactions) -> Vec<Row> {
                     KeyValue { key: key.into(), ..KeyValue::default() }
                 }
                 Op::Put { lease } => {
-                    let (create, version) = state.get(&key).map_or((main, 1), |(c, v)| (*c, v + 1));
+                    let (create, version) = state
+                        .get(&key)
+                        .map_or((main, 1), |(created, version)| (*created, version + 1));
                     state.insert(key.clone(), (create, version));
                     KeyValue {
                         key: key.into(),
@@ -182,37 +201,38 @@ fn history(transactions: &Transactions) -> Vec<Row> {
                     }
                 }
             };
-            found.push((row.encode(), value.encode_to_vec()));
+            records.push((row.encode(), value.encode_to_vec()));
         }
     }
-    found
+    records
 }
 
-fn main_of(row: &Row) -> i64 {
+fn main_revision(row: &Row) -> i64 {
     RowKey::parse(&row.0).unwrap().main.0
 }
 
-fn key_in(row: &Row) -> Vec<u8> {
+fn record_key(row: &Row) -> Vec<u8> {
     key_of(&row.1).unwrap().to_vec()
 }
 
-/// What a compaction at `compact` leaves; `keep_tombstone` is what newer servers do with one at it.
-fn compacted(rows: Vec<Row>, compact: i64, keep_tombstone: bool) -> Vec<Row> {
+/// Returns the records that survive a compaction at revision `compact`. If `keep_tombstone` is set,
+/// tombstones at that revision survive too, as in newer etcd versions.
+fn compact_records(rows: Vec<Row>, compact: i64, keep_tombstone: bool) -> Vec<Row> {
     let mut newest: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-    for row in rows.iter().filter(|row| main_of(row) <= compact) {
-        newest.insert(key_in(row), row.0.clone());
+    for row in rows.iter().filter(|row| main_revision(row) <= compact) {
+        newest.insert(record_key(row), row.0.clone());
     }
-    let stays = |row: &Row| {
+    let survives = |row: &Row| {
         let tombstone = RowKey::parse(&row.0).unwrap().tombstone;
-        main_of(row) > compact
-            || (newest[&key_in(row)] == row.0
-                && (!tombstone || (keep_tombstone && main_of(row) == compact)))
+        main_revision(row) > compact
+            || (newest[&record_key(row)] == row.0
+                && (!tombstone || (keep_tombstone && main_revision(row) == compact)))
     };
-    rows.into_iter().filter(stays).collect()
+    rows.into_iter().filter(survives).collect()
 }
 
-/// State at a revision, read out of rows.
-fn read_at(rows: &[Row], revision: i64) -> BTreeMap<String, KeyValue> {
+/// Replays `rows` and returns the live keys at `revision`.
+fn state_at(rows: &[Row], revision: i64) -> BTreeMap<String, KeyValue> {
     let mut state = BTreeMap::new();
     for (raw, message) in rows {
         let row = RowKey::parse(raw).unwrap();
@@ -233,22 +253,28 @@ fn lease_row(id: i64, ttl: i64) -> Row {
     (id.to_be_bytes().to_vec(), lease.encode_to_vec())
 }
 
-/// A snapshot with these rows and leases.
-fn database(page_size: u32, rows: Vec<Row>, leases: Vec<Row>, compact: Option<i64>) -> Vec<u8> {
-    let mut markers = meta(9);
+/// Builds a snapshot file with the given records and leases, an alarm, and authentication enabled.
+fn build_snapshot(
+    page_size: u32,
+    rows: Vec<Row>,
+    leases: Vec<Row>,
+    compact: Option<i64>,
+) -> Vec<u8> {
+    let mut meta_bucket = meta_rows(9);
     if let Some(compact) = compact {
         let marker = RowKey::put(Revision(compact), 0).encode();
-        markers.push((b"finishedCompactRev".to_vec(), marker.clone()));
-        markers.push((b"scheduledCompactRev".to_vec(), marker));
-        markers.sort();
+        meta_bucket.push((b"finishedCompactRev".to_vec(), marker.clone()));
+        meta_bucket.push((b"scheduledCompactRev".to_vec(), marker));
+        meta_bucket.sort();
     }
+
     let member = (b"be1b32b7b1ce69d".to_vec(), br#"{"id":1,"name":"a"}"#.to_vec());
     let user = (b"root".to_vec(), b"\x0a\x04root".to_vec());
     let enabled = vec![
         (b"authEnabled".to_vec(), vec![1]),
         (b"authRevision".to_vec(), 7u64.to_be_bytes().to_vec()),
     ];
-    with_digest(crate::support::build(
+    with_digest(crate::support::build_database(
         page_size,
         &[
             (b"alarm", vec![(b"\x08\x01\x10\x01".to_vec(), vec![])]),
@@ -259,12 +285,12 @@ fn database(page_size: u32, rows: Vec<Row>, leases: Vec<Row>, compact: Option<i6
             (b"key", rows),
             (b"lease", leases),
             (b"members", vec![member]),
-            (b"meta", markers),
+            (b"meta", meta_bucket),
         ],
     ))
 }
 
-fn operation() -> impl Strategy<Value = Op> {
+fn any_operation() -> impl Strategy<Value = Op> {
     prop_oneof![
         3 => Just(Op::Put { lease: 0 }),
         2 => (1i64..6).prop_map(|lease| Op::Put { lease }),
@@ -272,14 +298,14 @@ fn operation() -> impl Strategy<Value = Op> {
     ]
 }
 
-fn transactions() -> impl Strategy<Value = Transactions> {
-    let transaction = proptest::collection::btree_map(0..KEYS.len(), operation(), 1..4);
-    let all =
+fn any_transactions() -> impl Strategy<Value = Transactions> {
+    let transaction = proptest::collection::btree_map(0..KEYS.len(), any_operation(), 1..4);
+    let transactions =
         proptest::collection::vec(transaction.prop_map(|ops| ops.into_iter().collect()), 1..25);
-    all.prop_map(effective)
+    transactions.prop_map(remove_no_op_deletes)
 }
 
-fn selection() -> impl Strategy<Value = Selection> {
+fn any_selection() -> impl Strategy<Value = Selection> {
     let prefix = prop_oneof![Just("/a/"), Just("/a"), Just("/b/"), Just("c"), Just("/b/2")];
     let prefixes = proptest::collection::vec(prefix.prop_map(str::to_owned), 0..3);
     (prefixes, any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
@@ -291,22 +317,23 @@ fn selection() -> impl Strategy<Value = Selection> {
             drop_leases,
             drop_expired,
             expired_at: None,
-            // Leases 1 and 2 have 100 seconds to live, the others 1000.
-            taken_at: Some(at(NOW - 500)),
+            // Leases 1 and 2 have a TTL of 100 seconds and have expired. The others have 1000
+            // seconds.
+            taken_at: Some(unix_time(NOW - 500)),
             drop_auth,
             kubernetes: false,
         },
     )
 }
 
-/// Whether a key is left out of the model.
-fn is_left_out(key: &str, newest: &BTreeMap<String, KeyValue>, selection: &Selection) -> bool {
-    let begins = |prefix: &String| key.starts_with(prefix.as_str());
+/// Returns `true` if `selection` excludes `key`, given the latest state `newest`.
+fn is_excluded(key: &str, newest: &BTreeMap<String, KeyValue>, selection: &Selection) -> bool {
+    let has_prefix = |prefix: &String| key.starts_with(prefix.as_str());
     let only = &selection.only_prefixes;
-    let due = newest.get(key).is_some_and(|value| matches!(value.lease, 1 | 2));
-    (!only.is_empty() && !only.iter().any(begins))
-        || selection.exclude_prefixes.iter().any(begins)
-        || (selection.drop_expired && due)
+    let has_expired_lease = newest.get(key).is_some_and(|value| matches!(value.lease, 1 | 2));
+    (!only.is_empty() && !only.iter().any(has_prefix))
+        || selection.exclude_prefixes.iter().any(has_prefix)
+        || (selection.drop_expired && has_expired_lease)
 }
 
 proptest! {
@@ -318,54 +345,56 @@ proptest! {
 
     #[test]
     #[ignore = "extended: exhaustive loop"]
-    fn a_rebuilt_store_is_the_model_without_what_was_left_out(
-        transactions in transactions(),
-        selection in selection(),
+    fn rebuilt_database_matches_the_model_minus_excluded_keys(
+        transactions in any_transactions(),
+        selection in any_selection(),
         page_size in prop_oneof![Just(1024u32), Just(4096), Just(16384)],
         compact in proptest::option::of((0usize..1000, any::<bool>())),
-        raise in any::<bool>(),
+        bump_revision in any::<bool>(),
     ) {
-        let states = states(&transactions);
+        let states = states_by_revision(&transactions);
         let current = i64::try_from(states.len()).unwrap() - 1;
-        let revision = |place: usize| 1 + i64::try_from(place).unwrap() % current;
-        let compact = compact.map(|(place, keep)| (revision(place), keep));
-        let mut source_rows = history(&transactions);
-        if let Some((compact, keep)) = compact {
-            source_rows = compacted(source_rows, compact, keep);
+        let revision = |seed: usize| 1 + i64::try_from(seed).unwrap() % current;
+        let compact = compact.map(|(seed, keep_tombstone)| (revision(seed), keep_tombstone));
+        let mut source_rows = history_records(&transactions);
+        if let Some((compact, keep_tombstone)) = compact {
+            source_rows = compact_records(source_rows, compact, keep_tombstone);
         }
-        // Lease 5 is missing: it dangles wherever a live key names it.
+        // Lease 5 is missing, so any live key that references it has a dangling lease.
         let leases = (1..5).map(|id| lease_row(id, if id < 3 { 100 } else { 1000 })).collect();
-        let file = database(page_size, source_rows.clone(), leases, compact.map(|(at, _)| at));
+        let compact_revision = compact.map(|(revision, _)| revision);
+        let file = build_snapshot(page_size, source_rows.clone(), leases, compact_revision);
         let revision = facts(&Db::open(file.clone()).unwrap()).unwrap().revision;
 
         let dir = TempDir::new().unwrap();
-        let mut request = request(&file, dir.path(), selection.clone());
-        if raise {
+        let mut request = restore_request(&file, dir.path(), selection.clone());
+        if bump_revision {
             request.options.bump = Bump::By(1000);
             request.options.mark_compacted = true;
         }
-        let restored = match carry_out(&file, request) {
+        let restored = match execute_request(&file, request) {
             Ok(restored) => restored,
             Err(Error::Request { message }) => {
-                // A prefix that no row has.
+                // The request is rejected only if a prefix matches no record.
                 let unmatched = |prefix: &String| {
-                    !source_rows.iter().any(|row| key_in(row).starts_with(prefix.as_bytes()))
+                    !source_rows.iter().any(|row| record_key(row).starts_with(prefix.as_bytes()))
                 };
                 prop_assert!(selection.only_prefixes.iter().any(unmatched), "{}", message);
                 return Ok(());
             }
             Err(error) => return Err(TestCaseError::fail(error.to_string())),
         };
+
         let db = restored.db();
         let facts = facts(&db).unwrap();
-        prop_assert_eq!(facts.revision.0, revision.0 + if raise { 1000 } else { 0 });
+        prop_assert_eq!(facts.revision.0, revision.0 + if bump_revision { 1000 } else { 0 });
         prop_assert_eq!(facts.page_size, page_size);
-        let written = rows(&db, b"key");
+        let written = bucket_rows(&db, b"key");
 
         let newest = &states[states.len() - 1];
         let expected = |revision: i64| {
             let mut state = states[usize::try_from(revision).unwrap()].clone();
-            state.retain(|key, _| !is_left_out(key, newest, &selection));
+            state.retain(|key, _| !is_excluded(key, newest, &selection));
             for value in state.values_mut().filter(|_| selection.drop_leases) {
                 value.lease = 0;
             }
@@ -376,82 +405,94 @@ proptest! {
             History::All => compact.map_or(1, |(compact, _)| compact),
         };
         for revision in oldest..=current {
-            prop_assert_eq!(read_at(&written, revision), expected(revision), "at {}", revision);
+            prop_assert_eq!(state_at(&written, revision), expected(revision), "at {}", revision);
         }
         if selection.history == History::Current {
-            let kept = written.iter().filter(|row| !key_in(row).is_empty()).count();
+            let kept = written.iter().filter(|row| !record_key(row).is_empty()).count();
             prop_assert_eq!(kept, expected(current).len());
             prop_assert!(facts.compact_revision >= Some(revision));
-        } else if !raise {
-            prop_assert_eq!(facts.compact_revision, compact.map(|(at, _)| Revision(at)));
+        } else if !bump_revision {
+            let expected = compact.map(|(revision, _)| Revision(revision));
+            prop_assert_eq!(facts.compact_revision, expected);
         }
 
-        let left: BTreeSet<i64> = rows(&db, b"lease")
+        let remaining_leases: BTreeSet<i64> = bucket_rows(&db, b"lease")
             .iter()
             .map(|(id, _)| i64::from_be_bytes(id.as_slice().try_into().unwrap()))
             .collect();
         let live = expected(current);
-        let named = live.values().map(|value| value.lease).filter(|id| *id != 0);
-        let named: BTreeSet<i64> = named.collect();
-        prop_assert!(named.is_subset(&left), "{:?} of {:?}", named, left);
-        let mut want: BTreeSet<i64> = named;
+        let referenced = live.values().map(|value| value.lease).filter(|id| *id != 0);
+        let referenced: BTreeSet<i64> = referenced.collect();
+        prop_assert!(
+            referenced.is_subset(&remaining_leases),
+            "{:?} of {:?}",
+            referenced,
+            remaining_leases
+        );
+        let mut expected_leases: BTreeSet<i64> = referenced;
         if !selection.drop_leases {
-            want.extend([3, 4]);
+            expected_leases.extend([3, 4]);
             if !selection.drop_expired {
-                want.extend([1, 2]);
+                expected_leases.extend([1, 2]);
             }
         }
-        prop_assert_eq!(left, want);
+        prop_assert_eq!(remaining_leases, expected_leases);
 
         let rebuilt = restored.receipt.rebuilt.as_ref().unwrap();
-        let gone: u64 = rebuilt.dropped.iter().map(|dropped| dropped.rows).sum();
+        let dropped_rows: u64 = rebuilt.dropped.iter().map(|dropped| dropped.rows).sum();
         prop_assert_eq!(rebuilt.rows_read, source_rows.len() as u64);
-        prop_assert_eq!(rebuilt.rows_kept + gone, rebuilt.rows_read);
-        let keys: u64 = rebuilt.dropped.iter().map(|dropped| dropped.keys).sum();
+        prop_assert_eq!(rebuilt.rows_kept + dropped_rows, rebuilt.rows_read);
+        let dropped_keys: u64 = rebuilt.dropped.iter().map(|dropped| dropped.keys).sum();
         if !rebuilt.dropped.is_empty() {
-            prop_assert_eq!(keys, (newest.len() - live.len()) as u64);
+            prop_assert_eq!(dropped_keys, (newest.len() - live.len()) as u64);
         }
         prop_assert_eq!(restored.receipt.live_keys, live.len() as u64);
-        prop_assert_eq!(rows(&db, b"authUsers").is_empty(), selection.drop_auth);
+        prop_assert_eq!(bucket_rows(&db, b"authUsers").is_empty(), selection.drop_auth);
     }
 
     #[test]
     #[ignore = "extended: exhaustive loop"]
-    fn a_rebuild_that_leaves_nothing_out_has_the_rows_of_a_plain_restore(
-        transactions in transactions(),
+    fn rebuild_without_exclusions_matches_a_plain_restore(
+        transactions in any_transactions(),
         compact in proptest::option::of((0usize..1000, any::<bool>())),
     ) {
-        let mut source_rows = history(&transactions);
+        let mut source_rows = history_records(&transactions);
         let current = i64::try_from(transactions.len()).unwrap() + 1;
-        let revision = |place: usize| 1 + i64::try_from(place).unwrap() % current;
-        let compact = compact.map(|(place, keep)| (revision(place), keep));
-        if let Some((compact, keep)) = compact {
-            source_rows = compacted(source_rows, compact, keep);
+        let revision = |seed: usize| 1 + i64::try_from(seed).unwrap() % current;
+        let compact = compact.map(|(seed, keep_tombstone)| (revision(seed), keep_tombstone));
+        if let Some((compact, keep_tombstone)) = compact {
+            source_rows = compact_records(source_rows, compact, keep_tombstone);
         }
         let leases = vec![lease_row(2, 100)];
-        let file = database(4096, source_rows, leases, compact.map(|(at, _)| at));
-        let selections = [Selection::default(), rebuild()];
-        let [plain, rebuilt] = selections.map(|how| run(&file, how).unwrap());
+        let compact_revision = compact.map(|(revision, _)| revision);
+        let file = build_snapshot(4096, source_rows, leases, compact_revision);
+
+        let selections = [Selection::default(), full_rebuild()];
+        let [plain, rebuilt] = selections.map(|selection| restore_with(&file, selection).unwrap());
         prop_assert_eq!(plain.receipt.hash_kv, rebuilt.receipt.hash_kv);
         prop_assert_eq!(&plain.receipt.dangling_leases, &rebuilt.receipt.dangling_leases);
-        let content = |restored: &Restored| {
+        let content = |restored: &RestoreOutput| {
             let db = restored.db();
             let names = db.buckets().unwrap().into_iter().map(|bucket| bucket.name);
-            names.map(|name| (name.clone(), rows_but_ids(&db, &name))).collect::<Vec<_>>()
+            names
+                .map(|name| (name.clone(), rows_without_member_ids(&db, &name)))
+                .collect::<Vec<_>>()
         };
         prop_assert_eq!(content(&plain), content(&rebuilt));
+
         let oldest = compact.map_or(1, |(compact, _)| compact);
         for revision in oldest..=current {
-            let at = Some(Revision(revision));
-            let hash = |restored: &Restored| scan::hash_kv(&restored.db(), at).unwrap();
+            let target = Some(Revision(revision));
+            let hash = |restored: &RestoreOutput| scan::hash_kv(&restored.db(), target).unwrap();
             prop_assert_eq!(hash(&plain), hash(&rebuilt), "at {}", revision);
         }
     }
 }
 
-/// The rows of a bucket without the ids of members: a rebuild is another content, and has others.
-fn rows_but_ids(db: &Db<Vec<u8>>, bucket: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut rows = rows(db, bucket);
+/// Returns a bucket's entries without member IDs. The IDs depend on the restored content, so they
+/// differ after a rebuild.
+fn rows_without_member_ids(db: &Db<Vec<u8>>, bucket: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = bucket_rows(db, bucket);
     match bucket {
         b"members" => rows.iter_mut().for_each(|row| *row = Default::default()),
         b"meta" => rows.retain(|(key, _)| key != b"confState"),
@@ -461,19 +502,20 @@ fn rows_but_ids(db: &Db<Vec<u8>>, bucket: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
-fn files_of_real_servers_come_through_a_rebuild() {
-    for name in GOLDEN {
-        let file = golden(name);
-        let [plain, rebuilt] =
-            [Selection::default(), rebuild()].map(|how| run(&file, how).unwrap());
+fn rebuild_preserves_the_contents_of_real_files() {
+    for name in GOLDEN_FILES {
+        let file = read_golden(name);
+        let [plain, rebuilt] = [Selection::default(), full_rebuild()]
+            .map(|selection| restore_with(&file, selection).unwrap());
         assert_eq!(plain.receipt.hash_kv, rebuilt.receipt.hash_kv, "{name}");
         assert_eq!(plain.receipt.live_keys, rebuilt.receipt.live_keys, "{name}");
         assert!(rebuilt.bytes.len() < plain.bytes.len(), "{name}");
         for bucket in plain.db().buckets().unwrap() {
-            let both =
-                [&plain, &rebuilt].map(|restored| rows_but_ids(&restored.db(), &bucket.name));
+            let both = [&plain, &rebuilt]
+                .map(|restored| rows_without_member_ids(&restored.db(), &bucket.name));
             assert_eq!(both[0], both[1], "{name}");
         }
+
         assert!(plain.receipt.rebuilt.is_none());
         let report = rebuilt.receipt.rebuilt.unwrap();
         assert_eq!((report.dropped.len(), report.rows_kept), (0, report.rows_read));
@@ -482,54 +524,61 @@ fn files_of_real_servers_come_through_a_rebuild() {
 }
 
 #[test]
-fn the_same_rebuild_gives_the_same_bytes() {
-    let file = golden("busy-3.5.30.db");
-    let once =
-        || run(&file, Selection { exclude_prefixes: vec!["/a".into()], ..rebuild() }).unwrap();
-    assert!(once().bytes == once().bytes);
+fn rebuild_is_deterministic() {
+    let file = read_golden("busy-3.5.30.db");
+    let rebuild_once = || {
+        restore_with(&file, Selection { exclude_prefixes: vec!["/a".into()], ..full_rebuild() })
+            .unwrap()
+    };
+    assert!(rebuild_once().bytes == rebuild_once().bytes);
 }
 
-/// Deleted values survive in the free pages of a database for as long as nothing else is written
-/// there.
+/// Deleted values remain in a database's free pages until those pages are reused.
 #[test]
-fn nothing_of_free_pages_survives_a_rebuild() {
+fn rebuild_discards_data_in_free_pages() {
     let secret = b"the password that was deleted";
-    let mut all = many(20, 300);
-    all.push(put(30, 0, "/registry/secrets/a/b", secret));
-    let bare = etcd(4096, all, meta(9));
+    let mut records = pod_records(20, 300);
+    records.push(put_record(30, 0, "/registry/secrets/a/b", secret));
+    let raw_db = etcd_database(4096, records, meta_rows(9));
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("db");
-    fs::write(&path, &bare).unwrap();
-    // What a deletion and a compaction leave: the row is gone, its page is free and has it still.
-    let replace = [(b"key".to_vec(), many(20, 300))].into();
+    fs::write(&path, &raw_db).unwrap();
+
+    // Simulate a deletion and a compaction: the record is gone, but a free page still contains it.
+    let replace = [(b"key".to_vec(), pod_records(20, 300))].into();
     patch::apply(&path, &patch::Patch { replace, ..patch::Patch::default() }).unwrap();
     let file = with_digest(fs::read(&path).unwrap());
-    let holds = |bytes: &[u8]| bytes.windows(secret.len()).any(|window| window == secret);
-    assert!(holds(&run(&file, Selection::default()).unwrap().bytes), "the defect is not planted");
-    assert!(!holds(&run(&file, rebuild()).unwrap().bytes));
 
-    // What a prefix leaves out is gone from the file as well.
-    let file = with_digest(bare);
-    let without = Selection { exclude_prefixes: vec!["/registry/secrets/".into()], ..rebuild() };
-    assert!(holds(&run(&file, rebuild()).unwrap().bytes));
-    assert!(!holds(&run(&file, without).unwrap().bytes));
+    let contains_secret = |bytes: &[u8]| bytes.windows(secret.len()).any(|window| window == secret);
+    assert!(
+        contains_secret(&restore_with(&file, Selection::default()).unwrap().bytes),
+        "the defect is not planted"
+    );
+    assert!(!contains_secret(&restore_with(&file, full_rebuild()).unwrap().bytes));
+
+    // Records excluded by a prefix do not remain in the file either.
+    let file = with_digest(raw_db);
+    let excluding =
+        Selection { exclude_prefixes: vec!["/registry/secrets/".into()], ..full_rebuild() };
+    assert!(contains_secret(&restore_with(&file, full_rebuild()).unwrap().bytes));
+    assert!(!contains_secret(&restore_with(&file, excluding).unwrap().bytes));
 }
 
 #[test]
-fn a_rebuilt_file_is_packed_whatever_the_size_of_its_values() {
+fn rebuilt_file_is_compact_for_every_value_size() {
     for size in [100, 1000, 2100, 3000, 5000, 6500, 9000, 14_000] {
-        let all = many(i64::try_from(2_000_000 / size).unwrap(), size);
-        let payload: usize = all.iter().map(|(key, value)| key.len() + value.len() + 16).sum();
-        let file = with_digest(etcd(4096, all, meta(9)));
-        let bytes = run(&file, rebuild()).unwrap().bytes.len();
+        let records = pod_records(i64::try_from(2_000_000 / size).unwrap(), size);
+        let payload: usize = records.iter().map(|(key, value)| key.len() + value.len() + 16).sum();
+        let file = with_digest(etcd_database(4096, records, meta_rows(9)));
+        let bytes = restore_with(&file, full_rebuild()).unwrap().bytes.len();
         let waste = (bytes - payload) * 100 / bytes;
         assert!(waste <= 25, "values of {size}: {waste} % of {bytes} bytes hold nothing");
     }
 }
 
 #[test]
-fn leases_that_are_missing_get_a_row_in_every_restore() {
-    let named = |main, key: &str, lease| {
+fn every_restore_recreates_missing_leases() {
+    let leased_record = |main, key: &str, lease| {
         let value = KeyValue {
             key: key.to_owned().into(),
             create_revision: main,
@@ -540,68 +589,83 @@ fn leases_that_are_missing_get_a_row_in_every_restore() {
         };
         (RowKey::put(Revision(main), 0).encode(), value.encode_to_vec())
     };
-    // 7 is missing and named by two keys, 8 only by an older row, 9 only by a key that is deleted.
-    let all = vec![
-        named(2, "a", 7),
-        named(3, "b", 7),
-        named(4, "c", 8),
-        put(5, 0, "c", b"x"),
-        named(6, "d", 9),
-        crate::support::delete(7, 0, "d"),
-        named(8, "e", 3),
+    // Leases 7, 8 and 9 are missing. Two live keys reference 7, only a superseded record references
+    // 8, and only a deleted key references 9.
+    let records = vec![
+        leased_record(2, "a", 7),
+        leased_record(3, "b", 7),
+        leased_record(4, "c", 8),
+        put_record(5, 0, "c", b"x"),
+        leased_record(6, "d", 9),
+        crate::support::delete_record(7, 0, "d"),
+        leased_record(8, "e", 3),
     ];
-    let file = database(4096, all, vec![lease_row(3, 60), lease_row(12, 60)], None);
-    for how in [Selection::default(), rebuild()] {
-        let restored = run(&file, how).unwrap();
+    let file = build_snapshot(4096, records, vec![lease_row(3, 60), lease_row(12, 60)], None);
+
+    for selection in [Selection::default(), full_rebuild()] {
+        let restored = restore_with(&file, selection).unwrap();
         let report = restored.receipt.dangling_leases.clone().unwrap();
         assert_eq!((report.count, report.keys, report.ids), (1, 2, vec!["7".to_owned()]));
-        let want = vec![lease_row(3, 60), lease_row(7, report.ttl_seconds), lease_row(12, 60)];
-        assert_eq!(rows(&restored.db(), b"lease"), want);
+        let expected_leases =
+            vec![lease_row(3, 60), lease_row(7, report.ttl_seconds), lease_row(12, 60)];
+        assert_eq!(bucket_rows(&restored.db(), b"lease"), expected_leases);
         assert!(restored.receipt.changes.iter().any(|change| change.contains("missing lease")));
     }
-    // Without any bucket of leases, as tools leave it that rebuild a store from keys.
-    let file = with_digest(crate::support::build(
+
+    // Tools that rebuild a database from its keys may omit the `lease` bucket entirely.
+    let file = with_digest(crate::support::build_database(
         4096,
-        &[(b"key", vec![named(2, "a", 7)]), (b"meta", meta(3))],
+        &[(b"key", vec![leased_record(2, "a", 7)]), (b"meta", meta_rows(3))],
     ));
-    for how in [Selection::default(), rebuild()] {
-        let restored = run(&file, how).unwrap();
-        assert_eq!(rows(&restored.db(), b"lease").len(), 1);
+    for selection in [Selection::default(), full_rebuild()] {
+        let restored = restore_with(&file, selection).unwrap();
+        assert_eq!(bucket_rows(&restored.db(), b"lease").len(), 1);
     }
-    let none = run(&golden("busy-3.5.30.db"), rebuild()).unwrap();
-    assert_eq!(none.receipt.dangling_leases, None);
+
+    let without_dangling = restore_with(&read_golden("busy-3.5.30.db"), full_rebuild()).unwrap();
+    assert_eq!(without_dangling.receipt.dangling_leases, None);
 }
 
 #[test]
-fn the_store_does_not_go_back_when_its_last_rows_are_left_out() {
-    let all =
-        vec![put(2, 0, "/keep/a", b"x"), put(3, 0, "/drop/a", b"x"), put(4, 1, "/drop/b", b"x")];
-    let file = database(4096, all, vec![], None);
-    let without = Selection { exclude_prefixes: vec!["/drop/".into()], ..rebuild() };
-    let restored = run(&file, without.clone()).unwrap();
+fn revision_does_not_decrease_if_the_last_records_are_excluded() {
+    let records = vec![
+        put_record(2, 0, "/keep/a", b"x"),
+        put_record(3, 0, "/drop/a", b"x"),
+        put_record(4, 1, "/drop/b", b"x"),
+    ];
+    let file = build_snapshot(4096, records, vec![], None);
+    let excluding = Selection { exclude_prefixes: vec!["/drop/".into()], ..full_rebuild() };
+    let restored = restore_with(&file, excluding.clone()).unwrap();
     assert_eq!(restored.receipt.rebuilt.as_ref().unwrap().revision_held_at, Some(Revision(4)));
     assert_eq!(restored.receipt.live_keys, 1);
-    let last = rows(&restored.db(), b"key").pop().unwrap();
+    let last = bucket_rows(&restored.db(), b"key").pop().unwrap();
     assert_eq!(last, (RowKey::put(Revision(4), 0).encode(), vec![]));
-    // A second restore of the result keeps that row and does not count it as a key.
-    let again = run(
-        &with_digest(restored.bytes),
-        Selection { exclude_prefixes: vec!["/x".into()], ..rebuild() },
-    );
-    let again = again.unwrap();
-    assert_eq!(again.receipt.live_keys, 1);
-    assert_eq!(again.receipt.rebuilt.unwrap().revision_held_at, None);
-    assert!(again.receipt.changes.iter().any(|change| change.contains("no keys start with /x")));
 
-    let current = Selection { history: History::Current, ..without };
-    let restored = run(&file, current).unwrap();
+    // Restoring the result again keeps the placeholder record and does not count it as a key.
+    let second_restore = restore_with(
+        &with_digest(restored.bytes),
+        Selection { exclude_prefixes: vec!["/x".into()], ..full_rebuild() },
+    );
+    let second_restore = second_restore.unwrap();
+    assert_eq!(second_restore.receipt.live_keys, 1);
+    assert_eq!(second_restore.receipt.rebuilt.unwrap().revision_held_at, None);
+    assert!(
+        second_restore
+            .receipt
+            .changes
+            .iter()
+            .any(|change| change.contains("no keys start with /x"))
+    );
+
+    let current = Selection { history: History::Current, ..excluding };
+    let restored = restore_with(&file, current).unwrap();
     let facts = facts(&restored.db()).unwrap();
     assert_eq!((facts.revision, facts.compact_revision), (Revision(4), Some(Revision(4))));
-    assert_eq!(rows(&restored.db(), b"key").len(), 1);
+    assert_eq!(bucket_rows(&restored.db(), b"key").len(), 1);
 }
 
 #[test]
-fn the_kubernetes_profile_drops_what_lost_api_servers_registered() {
+fn kubernetes_profile_drops_api_server_leases() {
     let object = |main, key: &str, value: &str, lease| {
         let value = KeyValue {
             key: key.to_owned().into(),
@@ -613,7 +677,7 @@ fn the_kubernetes_profile_drops_what_lost_api_servers_registered() {
         };
         (RowKey::put(Revision(main), 0).encode(), value.encode_to_vec())
     };
-    let all = vec![
+    let records = vec![
         object(2, "/registry/masterleases/10.0.0.1", "k8s\0", 1),
         object(3, "/registry/masterleases/10.0.0.2", "k8s\0", 2),
         object(4, "/registry/events/default/e", "k8s\0", 2),
@@ -625,26 +689,34 @@ fn the_kubernetes_profile_drops_what_lost_api_servers_registered() {
         object(10, "/registry/peerserverleases/apiserver-a", "k8s\0", 5),
     ];
     let leases = (1..6).map(|id| lease_row(id, 15)).collect();
-    let file = database(4096, all, leases, None);
-    // Without leases they would stay for ever, and API servers would send requests to hosts that
-    // are gone.
-    let alone = run(&file, Selection { drop_leases: true, ..Selection::default() }).unwrap();
-    let kept: Vec<_> = read_at(&rows(&alone.db(), b"key"), 10).into_keys().collect();
+    let file = build_snapshot(4096, records, leases, None);
+
+    // Without their leases, the API server keys would never expire, and API servers would send
+    // requests to hosts that no longer exist.
+    let without_leases =
+        restore_with(&file, Selection { drop_leases: true, ..Selection::default() }).unwrap();
+    let kept: Vec<_> =
+        state_at(&bucket_rows(&without_leases.db(), b"key"), 10).into_keys().collect();
     assert_eq!(kept.len(), 5, "{kept:?}");
     assert!(kept.iter().all(|key| !key.contains("masterleases") && !key.contains("serverleases")));
-    assert!(rows(&alone.db(), b"lease").is_empty());
-    let restored = run(&file, Selection { kubernetes: true, ..Selection::default() }).unwrap();
-    let kept: Vec<_> = read_at(&rows(&restored.db(), b"key"), 10).into_keys().collect();
+    assert!(bucket_rows(&without_leases.db(), b"lease").is_empty());
+
+    let restored =
+        restore_with(&file, Selection { kubernetes: true, ..Selection::default() }).unwrap();
+    let kept: Vec<_> = state_at(&bucket_rows(&restored.db(), b"key"), 10).into_keys().collect();
     assert_eq!(kept.len(), 5, "{kept:?}");
     assert!(kept.iter().all(|key| !key.contains("masterleases") && !key.contains("serverleases")));
-    // 2 is still an event's, and 4 never was an API server's.
-    let left: Vec<_> = rows(&restored.db(), b"lease").into_iter().map(|(id, _)| id[7]).collect();
-    assert_eq!(left, [2, 4]);
+    // An event still uses lease 2, and lease 4 never belonged to an API server.
+    let remaining_leases: Vec<_> =
+        bucket_rows(&restored.db(), b"lease").into_iter().map(|(id, _)| id[7]).collect();
+    assert_eq!(remaining_leases, [2, 4]);
+
     let report = restored.receipt.rebuilt.unwrap();
     assert_eq!(report.leases_dropped, 3);
     let dropped = report.dropped.iter().find(|dropped| dropped.rows > 1).unwrap();
     assert_eq!(dropped.prefix.as_deref(), Some("/registry/masterleases/"));
     assert_eq!((dropped.reason, dropped.keys, dropped.rows), (DropReason::Prefix, 2, 3));
+
     let facts = restored.receipt.kubernetes.unwrap();
     assert_eq!(facts.encryption_keys[0].key, "key1");
     assert_eq!(facts.objects["nodes"], 1);
@@ -652,69 +724,79 @@ fn the_kubernetes_profile_drops_what_lost_api_servers_registered() {
 }
 
 #[test]
-fn alarms_go_or_stay_as_asked() {
-    let file = database(4096, many(3, 10), vec![], None);
-    for (keep, rebuilt) in [(false, false), (false, true), (true, false), (true, true)] {
+fn alarms_are_cleared_unless_keep_alarms_is_set() {
+    let file = build_snapshot(4096, pod_records(3, 10), vec![], None);
+    for (keep_alarms, rebuilt) in [(false, false), (false, true), (true, false), (true, true)] {
         let dir = TempDir::new().unwrap();
-        let selection = if rebuilt { rebuild() } else { Selection::default() };
-        let mut request = request(&file, dir.path(), selection);
-        request.options.keep_alarms = keep;
-        let restored = carry_out(&file, request).unwrap();
-        assert_eq!(rows(&restored.db(), b"alarm").is_empty(), !keep);
-        let warned = restored.receipt.plan.warnings.join("\n");
-        assert!(warned.contains(if keep { "are kept" } else { "restore clears" }), "{warned}");
+        let selection = if rebuilt { full_rebuild() } else { Selection::default() };
+        let mut request = restore_request(&file, dir.path(), selection);
+        request.options.keep_alarms = keep_alarms;
+        let restored = execute_request(&file, request).unwrap();
+        assert_eq!(bucket_rows(&restored.db(), b"alarm").is_empty(), !keep_alarms);
+        let warnings = restored.receipt.plan.warnings.join("\n");
+        assert!(
+            warnings.contains(if keep_alarms { "are kept" } else { "restore clears" }),
+            "{warnings}"
+        );
     }
 }
 
 #[test]
-fn authentication_goes_without_a_trace_and_its_revision_does_not_come_again() {
-    let file = database(4096, many(3, 10), vec![], None);
-    let restored = run(&file, Selection { drop_auth: true, ..Selection::default() }).unwrap();
+fn drop_auth_removes_users_and_roles_and_advances_the_auth_revision() {
+    let file = build_snapshot(4096, pod_records(3, 10), vec![], None);
+    let restored =
+        restore_with(&file, Selection { drop_auth: true, ..Selection::default() }).unwrap();
     let db = restored.db();
-    assert_eq!(rows(&db, b"auth"), [(b"authRevision".to_vec(), 8u64.to_be_bytes().to_vec())]);
-    assert!(rows(&db, b"authUsers").is_empty() && rows(&db, b"authRoles").is_empty());
+    assert_eq!(
+        bucket_rows(&db, b"auth"),
+        [(b"authRevision".to_vec(), 8u64.to_be_bytes().to_vec())]
+    );
+    assert!(bucket_rows(&db, b"authUsers").is_empty() && bucket_rows(&db, b"authRoles").is_empty());
     let report = restored.receipt.rebuilt.unwrap();
     assert_eq!((report.users_dropped, report.roles_dropped), (1, 1));
-    let plain = run(&file, Selection::default()).unwrap();
+    let plain = restore_with(&file, Selection::default()).unwrap();
     assert_eq!(plain.receipt.hash_kv, restored.receipt.hash_kv);
 }
 
 #[test]
-fn a_prefix_that_no_key_has_is_a_typing_error() {
-    let file = database(4096, many(3, 10), vec![], None);
+fn only_prefix_that_matches_no_key_is_a_usage_error() {
+    let file = build_snapshot(4096, pod_records(3, 10), vec![], None);
     let only = |prefixes: &[&str]| Selection {
         only_prefixes: prefixes.iter().map(|&prefix| prefix.to_owned()).collect(),
         ..Selection::default()
     };
-    let error = run(&file, only(&["/registry/", "registry/"])).err().unwrap();
+    let error = restore_with(&file, only(&["/registry/", "registry/"])).err().unwrap();
     assert_eq!(error.exit_code(), ExitCode::Usage);
     assert!(error.to_string().contains("\"registry/\""), "{error}");
-    run(&file, only(&["/registry/"])).unwrap();
+    restore_with(&file, only(&["/registry/"])).unwrap();
 }
 
 #[test]
-fn snapshots_of_an_etcd_that_nobody_knows_yet_are_refused() {
-    let with = |bucket: &[u8], key: &[u8], version: &str| {
-        let mut markers = meta(9);
+fn snapshots_from_unknown_newer_etcd_versions_are_rejected() {
+    let snapshot_with_version = |bucket: &[u8], key: &[u8], version: &str| {
+        let mut meta_bucket = meta_rows(9);
         let row = (key.to_vec(), version.as_bytes().to_vec());
         let mut cluster = vec![];
         if bucket == b"meta" {
-            markers.push(row);
+            meta_bucket.push(row);
         } else {
             cluster.push(row);
         }
-        markers.sort();
-        with_digest(crate::support::build(
+        meta_bucket.sort();
+        with_digest(crate::support::build_database(
             4096,
-            &[(b"cluster", cluster), (b"key", many(2, 10)), (b"meta", markers)],
+            &[(b"cluster", cluster), (b"key", pod_records(2, 10)), (b"meta", meta_bucket)],
         ))
     };
+
     for version in ["3.8.0", "4.0.0"] {
         for (bucket, key) in
             [(&b"meta"[..], &b"storageVersion"[..]), (b"cluster", b"clusterVersion")]
         {
-            for how in [Selection::default(), rebuild()] {
-                let error = run(&with(bucket, key, version), how).err().unwrap();
+            for selection in [Selection::default(), full_rebuild()] {
+                let error = restore_with(&snapshot_with_version(bucket, key, version), selection)
+                    .err()
+                    .unwrap();
                 assert!(matches!(error, Error::Newer { .. }), "{error}");
                 assert_eq!(error.exit_code(), ExitCode::Failed);
                 assert!(
@@ -724,38 +806,44 @@ fn snapshots_of_an_etcd_that_nobody_knows_yet_are_refused() {
             }
         }
     }
-    run(&with(b"meta", b"storageVersion", "3.7.0"), rebuild()).unwrap();
+
+    restore_with(&snapshot_with_version(b"meta", b"storageVersion", "3.7.0"), full_rebuild())
+        .unwrap();
 }
 
 #[test]
-fn a_rebuild_needs_its_room_twice() {
+fn rebuild_requires_twice_the_disk_space() {
     let dir = TempDir::new().unwrap();
-    let file = golden("busy-3.5.30.db");
+    let file = read_golden("busy-3.5.30.db");
     let stat = rustix::fs::statvfs(dir.path()).unwrap();
     let free = stat.f_bavail * stat.f_frsize;
-    let ask = |selection| {
-        let mut request = request(&file, dir.path(), selection);
+    let run_preflight = |selection| {
+        let mut request = restore_request(&file, dir.path(), selection);
         request.source.facts.db_size = free / 3 * 2;
         preflight(&plan(request).unwrap())
     };
-    ask(Selection::default()).unwrap();
-    assert!(matches!(ask(rebuild()), Err(Error::NoSpace { .. })));
+    run_preflight(Selection::default()).unwrap();
+    assert!(matches!(run_preflight(full_rebuild()), Err(Error::NoSpace { .. })));
 }
 
-/// A defect that an ordered scan does not meet: a branch says that its child begins later than it
-/// does, and etcd would look for the rows before in the wrong place.
+/// A branch key is greater than the first key of its child. An ordered scan does not notice this,
+/// but etcd would look up the earlier keys in the wrong page.
 #[test]
-fn a_damaged_page_graph_is_refused_however_well_its_rows_read() {
-    let mut broken = etcd(4096, many(200, 400), meta(9));
-    let pages = broken.len() / 4096;
-    let branch = (2..pages).map(|page| page * 4096).find(|at| broken[at + 8] == 1).unwrap();
+fn corrupt_page_tree_is_rejected_even_if_all_records_are_readable() {
+    let mut corrupt = etcd_database(4096, pod_records(200, 400), meta_rows(9));
+    let pages = corrupt.len() / 4096;
+    let branch =
+        (2..pages).map(|page| page * 4096).find(|offset| corrupt[offset + 8] == 1).unwrap();
     let element = branch + 16 + 16;
-    let number = |at: usize| u32::from_le_bytes(broken[at..at + 4].try_into().unwrap()) as usize;
-    let end = element + number(element) + number(element + 4);
-    broken[end - 1] = 0xff;
-    let file = with_digest(broken);
-    for how in [Selection::default(), rebuild()] {
-        let error = run(&file, how).err().unwrap();
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes(corrupt[offset..offset + 4].try_into().unwrap()) as usize
+    };
+    let end = element + read_u32(element) + read_u32(element + 4);
+    corrupt[end - 1] = 0xff;
+
+    let file = with_digest(corrupt);
+    for selection in [Selection::default(), full_rebuild()] {
+        let error = restore_with(&file, selection).err().unwrap();
         assert!(matches!(error, Error::Damaged { .. }), "{error}");
     }
 }

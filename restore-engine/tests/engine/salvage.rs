@@ -1,5 +1,5 @@
-//! The parts of a salvage that real etcd cannot be made to produce on demand. The end-to-end tests
-//! compare the replay itself with etcd.
+//! Tests salvage in situations that a real etcd cannot produce on demand. The end-to-end tests
+//! compare the WAL replay itself with etcd.
 
 use std::io::Cursor;
 
@@ -12,18 +12,18 @@ use etcdr_schemas::Hidden;
 use etcdr_schemas::report::{Salvage, SalvageBase, StopReason};
 
 use crate::support::log::{
-    AUTH_REVISION, Log, alarm, by, delete, enable_auth, field, message, mixed_requests, number,
-    put, put_operation, survey, txn,
+    AUTH_REVISION, WalBuilder, alarm, as_user, bytes_field, delete, enable_auth, message_field,
+    mixed_requests, put, put_operation, txn, varint_field, write_and_survey,
 };
-use crate::support::{build, meta, rows};
+use crate::support::{bucket_rows, build_database, meta_rows};
 
 const NOSPACE: u64 = 1;
 const CORRUPT: u64 = 2;
 
-/// Replays a log on an empty database.
-fn replay(log: &Log, limits: ReplayLimits) -> (Salvage, Db<Vec<u8>>) {
+/// Replays a WAL on an empty database.
+fn replay(log: &WalBuilder, limits: ReplayLimits) -> (Salvage, Db<Vec<u8>>) {
     let dir = tempfile::tempdir().unwrap();
-    let wal = survey(dir.path(), &log.bytes());
+    let wal = write_and_survey(dir.path(), &log.bytes());
     let base = Base::empty(dir.path()).unwrap();
     let replay = Replay::run(base, &wal, &wal.tail(0), limits, dir.path(), &Hidden).unwrap();
 
@@ -32,6 +32,7 @@ fn replay(log: &Log, limits: ReplayLimits) -> (Salvage, Db<Vec<u8>>) {
     (report, Db::open(out.into_inner()).unwrap())
 }
 
+/// The effect of replaying a request.
 #[derive(Debug, PartialEq, Clone, Copy)]
 enum Outcome {
     Applied,
@@ -42,21 +43,24 @@ enum Outcome {
 #[test]
 fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
     use Outcome::{Applied, Ignored, Stopped};
-    let alice = |request| by("alice", AUTH_REVISION, request);
-    let future_read = || message(1, &[field(1, "a"), number(4, 99)]);
+    let alice = |request| as_user("alice", AUTH_REVISION, request);
+    let future_read = || message_field(1, &[bytes_field(1, "a"), varint_field(4, 99)]);
     let nested_put = |key| txn(6, &[txn(4, &[put_operation(key)])]);
     let nospace = || vec![alarm(true, NOSPACE)];
     let both_alarms = || vec![alarm(true, NOSPACE), alarm(true, CORRUPT)];
     let auth_and_alarm = || [enable_auth(), nospace()].concat();
-    let disable_auth = message(1011, &[]);
-    let read_and_put = |key| alice(txn(6, &[message(1, &[field(1, key)]), put_operation("a")]));
-    let delete_then_keep =
-        [message(3, &[field(1, "z")]), message(2, &[field(1, "z"), number(5, 1)])];
+    let disable_auth = message_field(1011, &[]);
+    let read_and_put =
+        |key| alice(txn(6, &[message_field(1, &[bytes_field(1, key)]), put_operation("a")]));
+    let delete_then_keep = [
+        message_field(3, &[bytes_field(1, "z")]),
+        message_field(2, &[bytes_field(1, "z"), varint_field(5, 1)]),
+    ];
 
     let cases = [
-        ("an unknown request", vec![], message(77, &[]), Stopped),
+        ("an unknown request", vec![], message_field(77, &[]), Stopped),
         ("bytes that are no request", vec![], vec![0xff; 3], Stopped),
-        ("a newer etcd", vec![], message(1300, &[field(1, "3.99.0")]), Stopped),
+        ("a newer etcd", vec![], message_field(1300, &[bytes_field(1, "3.99.0")]), Stopped),
         ("a failing read and a put", vec![], txn(6, &[future_read(), put_operation("a")]), Stopped),
         ("a failing read alone", vec![], txn(6, &[future_read()]), Ignored),
         ("a nested one", vec![], txn(6, &[txn(4, &[future_read()]), put_operation("a")]), Ignored),
@@ -74,7 +78,12 @@ fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
         ),
         ("a permitted put", enable_auth(), alice(put("a", "v")), Applied),
         ("a denied put", enable_auth(), alice(put("b", "v")), Ignored),
-        ("an outdated token", enable_auth(), by("root", AUTH_REVISION - 1, put("a", "v")), Ignored),
+        (
+            "an outdated token",
+            enable_auth(),
+            as_user("root", AUTH_REVISION - 1, put("a", "v")),
+            Ignored,
+        ),
         ("no user", enable_auth(), put("a", "v"), Ignored),
         ("a permitted nested put", enable_auth(), alice(nested_put("a")), Applied),
         ("a denied nested put", enable_auth(), alice(nested_put("b")), Stopped),
@@ -82,14 +91,29 @@ fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
         ("a permitted read and a put", enable_auth(), read_and_put("a"), Applied),
         ("a denied read and a put", enable_auth(), read_and_put("b"), Stopped),
         ("a denied change of auth under an alarm", auth_and_alarm(), alice(disable_auth), Stopped),
-        ("one that changes nothing", auth_and_alarm(), message(1000, &[]), Ignored),
-        ("a revocation of no lease", both_alarms(), message(9, &[number(1, 5)]), Ignored),
-        ("a compaction under both alarms", both_alarms(), message(7, &[number(1, 2)]), Stopped),
-        ("one of a future revision", both_alarms(), message(7, &[number(1, 3)]), Ignored),
+        ("one that changes nothing", auth_and_alarm(), message_field(1000, &[]), Ignored),
+        (
+            "a revocation of no lease",
+            both_alarms(),
+            message_field(9, &[varint_field(1, 5)]),
+            Ignored,
+        ),
+        (
+            "a compaction under both alarms",
+            both_alarms(),
+            message_field(7, &[varint_field(1, 2)]),
+            Stopped,
+        ),
+        (
+            "one of a future revision",
+            both_alarms(),
+            message_field(7, &[varint_field(1, 3)]),
+            Ignored,
+        ),
     ];
 
     for (name, setup, request, expected) in cases {
-        let log = Log::of(&[vec![put("z", "v")], setup, vec![request]].concat());
+        let log = WalBuilder::from_requests(&[vec![put("z", "v")], setup, vec![request]].concat());
         let (report, db) = replay(&log, ReplayLimits::default());
 
         let outcome = match (&report.stop, report.revision.0) {
@@ -98,7 +122,7 @@ fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
             (None, _) => Applied,
         };
         assert_eq!(outcome, expected, "{name}: {report:?}");
-        assert_eq!(rows(&db, b"key").len(), 1 + usize::from(expected == Applied), "{name}");
+        assert_eq!(bucket_rows(&db, b"key").len(), 1 + usize::from(expected == Applied), "{name}");
         if let Some(stop) = report.stop {
             assert_eq!(
                 (stop.reason, stop.entries_left),
@@ -111,14 +135,14 @@ fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
 
 #[test]
 fn small_batches_and_a_temporary_file_give_the_same_database() {
-    let log = Log::of(&mixed_requests());
-    let (expected, whole) = replay(&log, ReplayLimits::default());
+    let log = WalBuilder::from_requests(&mixed_requests());
+    let (expected, single_batch) = replay(&log, ReplayLimits::default());
     assert_eq!((expected.revision.0, &expected.stop), (17, &None));
 
     for (batch, loaded_keys) in [(1, usize::MAX), (500, usize::MAX), (1500, 600)] {
         let (report, db) = replay(&log, ReplayLimits { batch, loaded_keys, buffered_rows: 100 });
         assert_eq!(report, expected, "{batch} {loaded_keys}");
-        assert!(db.source() == whole.source(), "{batch} {loaded_keys}");
+        assert!(db.source() == single_batch.source(), "{batch} {loaded_keys}");
     }
 
     // The range delete needs three keys at once.
@@ -128,21 +152,27 @@ fn small_batches_and_a_temporary_file_give_the_same_database() {
 
 #[test]
 fn entries_after_the_last_commit_are_included_and_counted() {
-    let log = Log::of(&[put("a", "v")]).append(&put("b", "v")).append(&put("c", "v"));
+    let log =
+        WalBuilder::from_requests(&[put("a", "v")]).append(&put("b", "v")).append(&put("c", "v"));
     let (report, _) = replay(&log, ReplayLimits::default());
     assert_eq!((report.revision.0, report.uncommitted_entries), (4, 2));
 }
 
-/// Returns a 3.5 database of `member` at term 3, with the rows that the requests produce.
-fn database(requests: &[Vec<u8>], index: u64, member: &str, page_size: u32) -> Vec<u8> {
-    let (_, replayed) = replay(&Log::of(requests), ReplayLimits::default());
+/// Builds an etcd 3.5 database for `member` at term 3, with the records that `requests` produce.
+fn build_member_database(
+    requests: &[Vec<u8>],
+    index: u64,
+    member: &str,
+    page_size: u32,
+) -> Vec<u8> {
+    let (_, replayed) = replay(&WalBuilder::from_requests(requests), ReplayLimits::default());
     let buckets: [(&[u8], _); 4] = [
         (b"cluster", vec![(b"clusterVersion".to_vec(), b"3.5.0".to_vec())]),
-        (b"key", rows(&replayed, b"key")),
+        (b"key", bucket_rows(&replayed, b"key")),
         (b"members", vec![(member.as_bytes().to_vec(), b"{}".to_vec())]),
-        (b"meta", meta(index)),
+        (b"meta", meta_rows(index)),
     ];
-    build(page_size, &buckets)
+    build_database(page_size, &buckets)
 }
 
 #[test]
@@ -150,12 +180,13 @@ fn a_base_agrees_only_with_the_wal_of_its_own_history() {
     let puts = |value: &str| (0..20).map(|n| put(&format!("k{n}"), value)).collect::<Vec<_>>();
     let txns = |key: &str| vec![txn(6, &[put_operation(key)]); 20];
     let log = |requests: &[Vec<u8>], term, first: usize| {
-        let mut start = Log::new();
-        (start.term, start.index) = (term, first as u64);
+        let mut start = WalBuilder::new();
+        start.term = term;
+        start.index = first as u64;
         requests[first..].iter().fold(start, |log, request| log.append(request).commit())
     };
     let own = puts("own");
-    let base = database(&own[..12], 12, "a1", 4096);
+    let base = build_member_database(&own[..12], 12, "a1", 4096);
     let mismatch = || Agreement::Mismatch(String::new());
 
     let cases = [
@@ -165,42 +196,57 @@ fn a_base_agrees_only_with_the_wal_of_its_own_history() {
         ("purged past the index", &base, log(&own, 3, 13), Agreement::NotCovered),
         ("a shorter WAL", &base, log(&own[..11], 3, 0), Agreement::NotCovered),
         ("another term", &base, log(&own, 4, 0), mismatch()),
-        ("another member", &database(&own[..12], 12, "b2", 4096), log(&own, 3, 0), mismatch()),
+        (
+            "another member",
+            &build_member_database(&own[..12], 12, "b2", 4096),
+            log(&own, 3, 0),
+            mismatch(),
+        ),
         ("other values", &base, log(&puts("other"), 3, 5), mismatch()),
         ("other transactions", &base, log(&txns("x"), 3, 0), mismatch()),
         ("other transactions, purged", &base, log(&txns("x"), 3, 5), Agreement::Unconfirmed),
-        ("a lost last row", &database(&own[..11], 12, "a1", 4096), log(&own, 3, 0), mismatch()),
-        ("rows past the index", &database(&own[..14], 12, "a1", 4096), log(&own, 3, 0), mismatch()),
+        (
+            "a lost last row",
+            &build_member_database(&own[..11], 12, "a1", 4096),
+            log(&own, 3, 0),
+            mismatch(),
+        ),
+        (
+            "rows past the index",
+            &build_member_database(&own[..14], 12, "a1", 4096),
+            log(&own, 3, 0),
+            mismatch(),
+        ),
     ];
 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    for (name, database, log, expected) in cases {
-        std::fs::write(&path, database).unwrap();
+    for (name, bytes, log, expected) in cases {
+        std::fs::write(&path, bytes).unwrap();
         let base = Base::open(SalvageBase::Snapshot, &path, dir.path()).unwrap().unwrap();
-        let found = match agreement(&base, &survey(dir.path(), &log.bytes())).unwrap() {
+        let actual = match agreement(&base, &write_and_survey(dir.path(), &log.bytes())).unwrap() {
             Agreement::Mismatch(_) => mismatch(),
             other => other,
         };
-        assert_eq!(found, expected, "{name}");
+        assert_eq!(actual, expected, "{name}");
     }
 }
 
 #[test]
 fn zeroing_any_page_loses_only_its_rows_and_reports_them() {
-    const PAGE: usize = 1024;
-    // Four of these rows fill a page, so that no leaf has overflow pages.
+    const PAGE_SIZE: usize = 1024;
+    // Four of these records fill a page, so that no leaf has overflow pages.
     let requests: Vec<_> = (0..150).map(|n| put(&format!("key-{n:03}"), [b'v'; 195])).collect();
-    let intact = database(&requests, 150, "a1", 1024);
-    let all = rows(&Db::open(intact.clone()).unwrap(), b"key");
+    let intact = build_member_database(&requests, 150, "a1", 1024);
+    let all_records = bucket_rows(&Db::open(intact.clone()).unwrap(), b"key");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
 
-    let pages = (0..intact.len() / PAGE).map(|page| page * PAGE..(page + 1) * PAGE);
+    let pages = (0..intact.len() / PAGE_SIZE).map(|page| page * PAGE_SIZE..(page + 1) * PAGE_SIZE);
     for zeroed in pages {
-        let mut damaged = intact.clone();
-        damaged[zeroed.clone()].fill(0);
-        std::fs::write(&path, damaged).unwrap();
+        let mut corrupt = intact.clone();
+        corrupt[zeroed.clone()].fill(0);
+        std::fs::write(&path, corrupt).unwrap();
         let (out, records) =
             write_readable_records(&path, Cursor::new(Vec::new()), &Hidden).unwrap();
 
@@ -209,8 +255,8 @@ fn zeroing_any_page_loses_only_its_rows_and_reports_them() {
             intact[zeroed.clone()].windows(key.len()).any(|bytes| bytes == key)
         };
         let (lost, kept): (Vec<_>, Vec<_>) =
-            all.iter().cloned().partition(|row| was_on_page(&row.1));
-        assert!(rows(&Db::open(out.into_inner()).unwrap(), b"key") == kept, "{zeroed:?}");
+            all_records.iter().cloned().partition(|row| was_on_page(&row.1));
+        assert!(bucket_rows(&Db::open(out.into_inner()).unwrap(), b"key") == kept, "{zeroed:?}");
 
         let is_reported = |key: &[u8]| {
             let main = RowKey::parse(key).unwrap().main;

@@ -1,4 +1,5 @@
-//! Level `semantic`, and the view that it uses, against models and planted defects.
+//! Tests the `semantic` verification level and the MVCC view against a model and injected defects.
+
 mod histories;
 mod model;
 mod planted;
@@ -15,131 +16,145 @@ use etcdr_restore_engine::stream::{Checked, Expected};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Hidden, Progress, ReadAt, Sha256Digest};
 
-use crate::support::{etcd, many, meta, put};
+use crate::support::{etcd_database, meta_rows, pod_records, put_record};
 
-/// On a disk: the directory for temporary files may be in memory.
-const SCRATCH: &str = env!("CARGO_TARGET_TMPDIR");
+/// A directory on disk for scratch files. The system's temporary directory may be in memory.
+const SCRATCH_DIR: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// So little memory that nearly all goes into scratch files.
-const TIGHT: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table: 0 };
+/// A memory budget so small that nearly all data spills to scratch files.
+const TINY_BUDGET: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table: 0 };
 
-fn in_one_pass(bytes: &[u8], manifest: Option<&Manifest>) -> Option<Examined> {
-    let once = in_one_pass_with(bytes, manifest, 2.into(), None);
-    let spilled = in_one_pass_with(bytes, manifest, TIGHT, Some(SCRATCH.as_ref()));
-    assert_eq!(format!("{spilled:?}"), format!("{once:?}"));
-    once
+/// Runs the single-pass check with a normal and a tiny memory budget, and asserts that both agree.
+/// Returns `None` if one pass is not enough.
+fn examine_streaming(bytes: &[u8], manifest: Option<&Manifest>) -> Option<Examined> {
+    let in_memory = examine_streaming_with(bytes, manifest, 2.into(), None);
+    let spilled = examine_streaming_with(bytes, manifest, TINY_BUDGET, Some(SCRATCH_DIR.as_ref()));
+    assert_eq!(format!("{spilled:?}"), format!("{in_memory:?}"));
+    in_memory
 }
 
-fn in_one_pass_with(
+fn examine_streaming_with(
     bytes: &[u8],
     manifest: Option<&Manifest>,
     budget: ScanBudget,
     scratch_dir: Option<&Path>,
 ) -> Option<Examined> {
     let chunks = &mut bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-    let (size, sha256) = (bytes.len() as u64, Sha256Digest::from_bytes([0; 32]));
+    let size = bytes.len() as u64;
+    let sha256 = Sha256Digest::from_bytes([0; 32]);
     let expected = Some(Expected { size, sha256, checked: Checked::ByReader });
     content_and_rows(chunks, expected, &bytes, manifest, budget, scratch_dir, &Hidden).unwrap().1
 }
 
-/// Level `semantic`. Where one pass has a result, it is the same.
+/// Runs the `semantic` level with random access. Asserts that the single-pass check agrees, if it
+/// has a result.
 pub(crate) fn examine_both(bytes: &[u8], manifest: Option<&Manifest>, workers: usize) -> Examined {
     let examined = examine(bytes, manifest, workers, &Hidden).unwrap();
-    if let Some(once) = in_one_pass(bytes, manifest) {
-        assert_eq!(format!("{once:?}"), format!("{examined:?}"));
+    if let Some(streamed) = examine_streaming(bytes, manifest) {
+        assert_eq!(format!("{streamed:?}"), format!("{examined:?}"));
     }
     examined
 }
 
 #[test]
-fn a_sound_database_takes_one_pass() {
-    let db = etcd(4096, many(300, 5000), meta(9));
+fn valid_database_is_verified_in_one_pass() {
+    let db = etcd_database(4096, pod_records(300, 5000), meta_rows(9));
     assert_eq!(
-        format!("{:?}", in_one_pass(&db, None).unwrap()),
+        format!("{:?}", examine_streaming(&db, None).unwrap()),
         format!("{:?}", examine_both(&db, None, 1))
     );
 }
 
-/// Counts the bytes that are read.
-struct Counted<'a>(&'a [u8], AtomicUsize);
+/// A reader that counts the bytes read from it.
+struct CountingReader<'a> {
+    bytes: &'a [u8],
+    bytes_read: AtomicUsize,
+}
 
-impl ReadAt for Counted<'_> {
+impl ReadAt for CountingReader<'_> {
     fn size(&self) -> u64 {
-        self.0.size()
+        self.bytes.size()
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.1.fetch_add(buf.len(), Ordering::Relaxed);
-        self.0.read_exact_at(buf, offset)
+        self.bytes_read.fetch_add(buf.len(), Ordering::Relaxed);
+        self.bytes.read_exact_at(buf, offset)
     }
 }
 
 #[test]
-fn more_keys_than_memory_holds_are_read_once_where_there_is_a_scratch_file() {
+fn scratch_file_avoids_rereading_keys_that_exceed_the_memory_budget() {
     let first_version = |main: i64| {
-        let (row, mut message) = put(main, 0, &format!("/keys/{main}"), &[b'v'; 200]);
+        let (row, mut message) = put_record(main, 0, &format!("/keys/{main}"), &[b'v'; 200]);
         for (field, number) in [(2, main), (3, main), (4, 1)] {
             prost::encoding::int64::encode(field, &number, &mut message);
         }
         (row, message)
     };
-    let db = etcd(4096, (2..20_000).map(first_version).collect(), meta(9));
-    let wanted = format!("{:?}", examine(db.as_slice(), None, 2, &Hidden).unwrap());
-    for (dir, once) in [(Some(SCRATCH), true), (Some("/no/such/directory"), false), (None, false)] {
-        let image = Counted(&db, AtomicUsize::new(0));
-        let examined = examine_with(&image, None, TIGHT, dir.map(Path::new), &Hidden).unwrap();
-        assert_eq!(format!("{examined:?}"), wanted);
-        assert_eq!(image.1.into_inner() < 2 * db.len(), once, "{dir:?}");
+    let db = etcd_database(4096, (2..20_000).map(first_version).collect(), meta_rows(9));
+
+    let expected = format!("{:?}", examine(db.as_slice(), None, 2, &Hidden).unwrap());
+    for (dir, reads_once) in
+        [(Some(SCRATCH_DIR), true), (Some("/no/such/directory"), false), (None, false)]
+    {
+        let image = CountingReader { bytes: &db, bytes_read: AtomicUsize::new(0) };
+        let examined =
+            examine_with(&image, None, TINY_BUDGET, dir.map(Path::new), &Hidden).unwrap();
+        assert_eq!(format!("{examined:?}"), expected);
+        assert_eq!(image.bytes_read.into_inner() < 2 * db.len(), reads_once, "{dir:?}");
     }
-    // Where the bytes pass, no leaf is read again because its summary went into the file.
-    let read = |budget, dir: Option<&Path>| {
-        let image = Counted(&db, AtomicUsize::new(0));
+
+    // In the streaming check, spilling a leaf's summary to the scratch file causes no extra reads.
+    let count_bytes_read = |budget, dir: Option<&Path>| {
+        let image = CountingReader { bytes: &db, bytes_read: AtomicUsize::new(0) };
         let chunks = &mut db.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
         let (_, examined) =
             content_and_rows(chunks, None, &image, None, budget, dir, &Hidden).unwrap();
-        assert_eq!(format!("{:?}", examined.unwrap()), wanted);
-        image.1.into_inner()
+        assert_eq!(format!("{:?}", examined.unwrap()), expected);
+        image.bytes_read.into_inner()
     };
-    let in_memory = read(2.into(), None);
+
+    let in_memory = count_bytes_read(2.into(), None);
     assert!(in_memory < db.len() / 10, "{in_memory}");
-    assert_eq!(read(TIGHT, Some(SCRATCH.as_ref())), in_memory);
+    assert_eq!(count_bytes_read(TINY_BUDGET, Some(SCRATCH_DIR.as_ref())), in_memory);
 }
 
-/// Ends the work when it has asked so often.
-struct Patience {
-    asked: AtomicUsize,
-    most: usize,
+/// A progress reporter that interrupts the work after `max_polls` cancellation checks.
+struct InterruptingProgress {
+    polls: AtomicUsize,
+    max_polls: usize,
 }
 
-impl Progress for Patience {
+impl Progress for InterruptingProgress {
     fn begin(&self, _: &'static str, _: Option<u64>) {}
     fn advance(&self, _: u64) {}
     fn end(&self) {}
     fn go_on(&self) -> io::Result<()> {
-        let asked = self.asked.fetch_add(1, Ordering::Relaxed);
-        if asked < self.most { Ok(()) } else { Err(io::ErrorKind::Interrupted.into()) }
+        let polls = self.polls.fetch_add(1, Ordering::Relaxed);
+        if polls < self.max_polls { Ok(()) } else { Err(io::ErrorKind::Interrupted.into()) }
     }
 }
 
-/// Keys for which the table has no room take more passes, and a time limit holds for these, too.
+/// Keys that do not fit in the table need extra passes, and time limits must apply to those too.
 #[test]
-fn every_pass_asks_whether_it_may_go_on() {
-    let db = etcd(4096, many(3000, 20), meta(9));
-    let run = |table: usize, most: usize| {
-        let patience = Patience { asked: AtomicUsize::new(0), most };
+fn every_pass_can_be_interrupted() {
+    let db = etcd_database(4096, pod_records(3000, 20), meta_rows(9));
+    let run = |table: usize, max_polls: usize| {
+        let progress = InterruptingProgress { polls: AtomicUsize::new(0), max_polls };
         let budget = ScanBudget { table, ..ScanBudget::from(1) };
-        let examined = examine(db.as_slice(), None, budget, &patience);
-        (examined, patience.asked.into_inner())
+        let examined = examine(db.as_slice(), None, budget, &progress);
+        (examined, progress.polls.into_inner())
     };
-    let (one_pass, few) = run(48 << 20, usize::MAX);
-    let (passes, many) = run(0, usize::MAX);
+
+    let (one_pass, one_pass_polls) = run(48 << 20, usize::MAX);
+    let (multi_pass, multi_pass_polls) = run(0, usize::MAX);
     let keys = |examined: Result<_, Error>| -> u64 {
         let examined: Examined = examined.unwrap();
         examined.semantic.unwrap().contents.unwrap().live.keys
     };
-    assert_eq!(keys(one_pass), keys(passes));
-    assert!(many > few, "{many} {few}");
-    for most in [0, few / 2, few, many - 1] {
-        assert!(matches!(run(0, most).0, Err(Error::Read { .. })), "{most}");
+    assert_eq!(keys(one_pass), keys(multi_pass));
+    assert!(multi_pass_polls > one_pass_polls, "{multi_pass_polls} {one_pass_polls}");
+    for max_polls in [0, one_pass_polls / 2, one_pass_polls, multi_pass_polls - 1] {
+        assert!(matches!(run(0, max_polls).0, Err(Error::Read { .. })), "{max_polls}");
     }
 }

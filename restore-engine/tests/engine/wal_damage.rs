@@ -1,4 +1,5 @@
-//! A damaged WAL yields exactly the entries that can be trusted, and every loss is reported.
+//! Tests that a corrupt WAL yields exactly the trustworthy entries, and that every loss is
+//! reported.
 
 use std::ops::ControlFlow;
 
@@ -10,8 +11,8 @@ use etcdr_schemas::report::StopReason::{
     self, CorruptRecord, DataAfterEnd, Gap, TornRecord, Unreadable,
 };
 
-use crate::support::log::{Log, put, survey};
-use crate::support::{etcd, many, meta};
+use crate::support::log::{WalBuilder, put, write_and_survey};
+use crate::support::{etcd_database, meta_rows, pod_records};
 
 fn requests(count: usize) -> Vec<Vec<u8>> {
     (0..count).map(|n| put(&format!("k{n}"), vec![b'v'; 1100 + 37 * n])).collect()
@@ -19,27 +20,28 @@ fn requests(count: usize) -> Vec<Vec<u8>> {
 
 /// Returns the offset at which the entry after the first `count` starts.
 fn offset_after(count: usize) -> usize {
-    Log::of(&requests(count)).bytes().len()
+    WalBuilder::from_requests(&requests(count)).bytes().len()
 }
 
-/// Returns the requests after `index`, and why there may be more.
-fn tail_of(wal: &Survey, index: u64) -> (Vec<Vec<u8>>, Option<StopReason>) {
+/// Returns the requests after `index` and, if the WAL is corrupt, the reason why reading stopped.
+fn read_tail(wal: &Survey, index: u64) -> (Vec<Vec<u8>>, Option<StopReason>) {
     let tail = wal.tail(index);
-    let mut found = Vec::new();
+    let mut payloads = Vec::new();
     wal.read(&tail, index + 1..=tail.last, &mut |entry| {
-        found.push(entry.data.clone().unwrap_or_default().to_vec());
+        payloads.push(entry.data.clone().unwrap_or_default().to_vec());
         Ok(ControlFlow::Continue(()))
     })
     .unwrap();
-    (found, tail.damage.map(|damage| damage.reason))
+    (payloads, tail.damage.map(|damage| damage.reason))
 }
 
 #[test]
 fn a_wal_cut_at_any_sector_yields_its_complete_entries() {
     let dir = tempfile::tempdir().unwrap();
     let requests = requests(20);
-    let whole = Log::of(&requests).bytes();
-    let end_of_entry = |n: usize| Log::of(&requests[..n]).append(&requests[n]).bytes().len();
+    let whole = WalBuilder::from_requests(&requests).bytes();
+    let end_of_entry =
+        |n: usize| WalBuilder::from_requests(&requests[..n]).append(&requests[n]).bytes().len();
     let entry_ends: Vec<_> = (0..20).map(end_of_entry).collect();
     let state_ends: Vec<_> = (0..=20).map(offset_after).collect();
 
@@ -51,8 +53,8 @@ fn a_wal_cut_at_any_sector_yields_its_complete_entries() {
             let mut segment = whole[..cut].to_vec();
             segment.resize(length, 0);
 
-            let (found, damage) = tail_of(&survey(dir.path(), &segment), 0);
-            assert_eq!(found, requests[..complete], "cut at {cut} of {length}");
+            let (payloads, damage) = read_tail(&write_and_survey(dir.path(), &segment), 0);
+            assert_eq!(payloads, requests[..complete], "cut at {cut} of {length}");
             assert_eq!(damage.is_none(), is_between_records, "cut at {cut} of {length}");
         }
     }
@@ -61,7 +63,7 @@ fn a_wal_cut_at_any_sector_yields_its_complete_entries() {
 #[test]
 fn damage_ends_the_tail_unless_the_database_is_past_it() {
     type Case = (&'static str, fn(&mut [u8]), StopReason);
-    // Each damages entry 5 of 10.
+    // Each case corrupts entry 5 of 10.
     let cases: [Case; 5] = [
         ("a flipped bit", |entry| entry[300] ^= 1, CorruptRecord),
         ("a zeroed sector", |entry| entry[20..1100].fill(0), TornRecord),
@@ -73,22 +75,22 @@ fn damage_ends_the_tail_unless_the_database_is_past_it() {
     let requests = requests(10);
 
     for (name, damage, reason) in cases {
-        let mut segment = Log::of(&requests).bytes();
+        let mut segment = WalBuilder::from_requests(&requests).bytes();
         damage(&mut segment[offset_after(4)..]);
-        let wal = survey(dir.path(), &segment);
+        let wal = write_and_survey(dir.path(), &segment);
 
-        assert_eq!(tail_of(&wal, 1), (requests[1..4].to_vec(), Some(reason)), "{name}");
-        assert_eq!(tail_of(&wal, 4), (vec![], Some(reason)), "{name}");
+        assert_eq!(read_tail(&wal, 1), (requests[1..4].to_vec(), Some(reason)), "{name}");
+        assert_eq!(read_tail(&wal, 4), (vec![], Some(reason)), "{name}");
         assert_eq!(wal.tail(1).commit, 4, "{name}: a later commit must not count");
         assert_eq!(wal.stop_after(4, wal.tail(4).damage.unwrap()).entries_left, 6, "{name}");
-        assert_eq!(tail_of(&wal, 5), (requests[5..].to_vec(), None), "{name}");
+        assert_eq!(read_tail(&wal, 5), (requests[5..].to_vec(), None), "{name}");
     }
 }
 
 #[test]
 fn the_tail_follows_the_rules_of_raft() {
     let [a, b, c, d] = ["a", "b", "c", "d"].map(|key| put(key, "value"));
-    let start = || Log::of(std::slice::from_ref(&a)).append(&b).append(&c);
+    let start = || WalBuilder::from_requests(std::slice::from_ref(&a)).append(&b).append(&c);
     let after_snapshot = start().snapshot(9, 3).new_leader_after(9).commit().append(&d);
     let cases = [
         ("uncommitted entries count", start(), 0, vec![&a, &b, &c], None),
@@ -96,7 +98,13 @@ fn the_tail_follows_the_rules_of_raft() {
         ("an own snapshot", start().snapshot(1, 2).append(&d), 2, vec![&c, &d], None),
         ("a missing entry", start().new_leader_after(4).append(&d), 1, vec![&b, &c], Some(Gap)),
         ("the database is ahead", start(), 4, vec![], Some(Gap)),
-        ("the start was purged", Log::new().new_leader_after(5).append(&a), 3, vec![], Some(Gap)),
+        (
+            "the start was purged",
+            WalBuilder::new().new_leader_after(5).append(&a),
+            3,
+            vec![],
+            Some(Gap),
+        ),
         ("before a leader's snapshot", after_snapshot.clone(), 0, vec![&a], Some(Gap)),
         ("after a leader's snapshot", after_snapshot, 9, vec![&d], None),
         ("an abandoned snapshot", start().snapshot(9, 3).append(&d), 2, vec![&c, &d], None),
@@ -105,53 +113,67 @@ fn the_tail_follows_the_rules_of_raft() {
     let dir = tempfile::tempdir().unwrap();
     for (name, log, index, expected, damage) in cases {
         let expected = expected.into_iter().cloned().collect();
-        assert_eq!(tail_of(&survey(dir.path(), &log.bytes()), index), (expected, damage), "{name}");
+        assert_eq!(
+            read_tail(&write_and_survey(dir.path(), &log.bytes()), index),
+            (expected, damage),
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn an_overwrite_after_damage_removes_the_entries_that_it_replaced() {
     let requests = requests(5);
-    let stale = Log::of(&requests[..1]).append(&requests[1]).append(&requests[2]);
-    let at = stale.bytes().len();
+    let stale = WalBuilder::from_requests(&requests[..1]).append(&requests[1]).append(&requests[2]);
+    let offset = stale.bytes().len();
     let mut segment = stale.append(&requests[3]).new_leader_after(2).append(&requests[4]).bytes();
-    segment[at + 300] ^= 1;
+    segment[offset + 300] ^= 1;
 
     let dir = tempfile::tempdir().unwrap();
-    let wal = survey(dir.path(), &segment);
-    assert_eq!(tail_of(&wal, 0), (requests[..2].to_vec(), Some(CorruptRecord)));
+    let wal = write_and_survey(dir.path(), &segment);
+    assert_eq!(read_tail(&wal, 0), (requests[..2].to_vec(), Some(CorruptRecord)));
 }
 
 #[test]
 fn wal_records_inside_a_value_are_never_replayed() {
-    let forged = Log::of(&[put("forged", "value")]).bytes();
+    let forged = WalBuilder::from_requests(&[put("forged", "value")]).bytes();
     let dir = tempfile::tempdir().unwrap();
     // One of these paddings aligns the forged frames.
     for padding in 0..8 {
         let value = [vec![b'x'; 100 + padding], forged.clone(), vec![b'y'; 50]].concat();
-        let mut segment = Log::of(&[put("carrier", value), put("next", "value")]).bytes();
-        segment[Log::new().bytes().len() + 60] ^= 1;
+        let mut segment =
+            WalBuilder::from_requests(&[put("carrier", value), put("next", "value")]).bytes();
+        segment[WalBuilder::new().bytes().len() + 60] ^= 1;
 
-        assert_eq!(tail_of(&survey(dir.path(), &segment), 0), (vec![], Some(CorruptRecord)));
+        assert_eq!(
+            read_tail(&write_and_survey(dir.path(), &segment), 0),
+            (vec![], Some(CorruptRecord))
+        );
     }
 }
 
 #[test]
 fn missing_and_empty_segments_are_reported() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(tail_of(&Survey::of(&dir.path().join("missing")), 0).1, Some(Unreadable));
-    assert_eq!(tail_of(&Survey::of(dir.path()), 0).1, Some(Unreadable));
+    assert_eq!(read_tail(&Survey::of(&dir.path().join("missing")), 0).1, Some(Unreadable));
+    assert_eq!(read_tail(&Survey::of(dir.path()), 0).1, Some(Unreadable));
 
-    let first = Log::of(&requests(3)).bytes();
+    let first = WalBuilder::from_requests(&requests(3)).bytes();
     let second = dir.path().join("0000000000000001-0000000000000004.wal");
     std::fs::write(&second, [0; 4096]).unwrap();
-    assert_eq!(tail_of(&survey(dir.path(), &first), 0), (requests(3), Some(Unreadable)));
+    assert_eq!(
+        read_tail(&write_and_survey(dir.path(), &first), 0),
+        (requests(3), Some(Unreadable))
+    );
 
-    // Its checksum does not continue the first segment.
+    // The second segment's checksum does not continue from the first segment.
     let mut unrelated = Encoder::default();
     unrelated.push(RecordKind::Crc, None);
     std::fs::write(&second, unrelated.finish()).unwrap();
-    assert_eq!(tail_of(&survey(dir.path(), &first), 0), (requests(3), Some(CorruptRecord)));
+    assert_eq!(
+        read_tail(&write_and_survey(dir.path(), &first), 0),
+        (requests(3), Some(CorruptRecord))
+    );
 }
 
 #[test]
@@ -167,10 +189,11 @@ fn inspect_reports_what_etcd_would_reject_or_erase() {
     let member = dir.path().join("member");
     std::fs::create_dir_all(member.join("wal")).unwrap();
     std::fs::create_dir_all(member.join("snap")).unwrap();
-    std::fs::write(member.join("snap/db"), etcd(4096, many(2, 10), meta(2))).unwrap();
+    std::fs::write(member.join("snap/db"), etcd_database(4096, pod_records(2, 10), meta_rows(2)))
+        .unwrap();
 
     for (damage, expected) in cases {
-        let mut segment = Log::of(&requests(5)).bytes();
+        let mut segment = WalBuilder::from_requests(&requests(5)).bytes();
         damage(&mut segment[offset_after(3)..]);
         std::fs::write(member.join("wal").join(SEGMENT_NAME), segment).unwrap();
 

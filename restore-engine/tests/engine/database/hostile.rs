@@ -1,5 +1,4 @@
-//! Files that are broken, cut or invented: each gives a result or an error, never a panic or a
-//! hang.
+//! Tests that corrupt, truncated and forged files never cause a panic or a hang.
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::check::structure;
@@ -10,10 +9,12 @@ use etcdr_restore_engine::{Error, Result};
 use etcdr_schemas::{Hidden, Sha256Digest};
 use proptest::prelude::*;
 
-use crate::support::{etcd, golden, many, meta, rows, with_digest};
+use crate::support::{
+    bucket_rows, etcd_database, meta_rows, pod_records, read_golden, with_digest,
+};
 
-/// Does everything that can be done with a file.
-fn exercise(bytes: &[u8]) {
+/// Runs every read operation on a file and ignores the results.
+fn run_all_readers(bytes: &[u8]) {
     let Ok(db) = Db::open(bytes) else { return };
     let _ = structure::check(&db, &Hidden);
     let _ = facts(&db);
@@ -26,9 +27,10 @@ fn exercise(bytes: &[u8]) {
     }
 }
 
-fn scan(file: &[u8], size: usize) -> Result<()> {
+/// Streams `file` through the snapshot scanner in chunks of `chunk_size` bytes.
+fn scan_stream(file: &[u8], chunk_size: usize) -> Result<()> {
     let mut scanner = SnapshotScanner::new();
-    for chunk in file.chunks(size) {
+    for chunk in file.chunks(chunk_size) {
         scanner.push(chunk)?;
     }
     scanner.finish().map(|_| ())
@@ -36,108 +38,112 @@ fn scan(file: &[u8], size: usize) -> Result<()> {
 
 #[test]
 #[ignore = "extended: exhaustive loop"]
-fn every_flipped_byte_gets_an_answer() {
-    let file = golden("busy-3.5.30.db");
-    let used = file.len() - Sha256Digest::LEN;
-    // All bytes of headers and elements matter; of keys and values every seventh is enough.
-    for at in (0..used).filter(|at| at % 4096 < 512 || at % 7 == 0) {
-        let mut broken = file.clone();
-        broken[at] ^= 0xff;
-        exercise(&broken[..used]);
-        // With a digest that fits, so that the pages are reached.
-        if at % 3 == 0 {
-            let _ = scan(&with_digest(broken[..used].to_vec()), 32768);
+fn no_flipped_byte_causes_a_panic() {
+    let file = read_golden("busy-3.5.30.db");
+    let db_size = file.len() - Sha256Digest::LEN;
+    // Flip every byte of the page headers and elements, and every seventh byte of keys and values.
+    for offset in (0..db_size).filter(|offset| offset % 4096 < 512 || offset % 7 == 0) {
+        let mut corrupt = file.clone();
+        corrupt[offset] ^= 0xff;
+        run_all_readers(&corrupt[..db_size]);
+        // Recompute the checksum, so that the scanner goes on to parse the pages.
+        if offset % 3 == 0 {
+            let _ = scan_stream(&with_digest(corrupt[..db_size].to_vec()), 32768);
         }
     }
 }
 
 #[test]
-fn every_flipped_byte_fails_the_digest() {
-    let file = golden("history-3.4.23.db");
-    for at in (0..file.len()).step_by(61).chain(file.len() - 40..file.len()) {
-        let mut broken = file.clone();
-        broken[at] ^= 1;
-        assert!(scan(&broken, 32768).is_err(), "byte {at}");
+fn flipped_bytes_fail_the_checksum() {
+    let file = read_golden("history-3.4.23.db");
+    for offset in (0..file.len()).step_by(61).chain(file.len() - 40..file.len()) {
+        let mut corrupt = file.clone();
+        corrupt[offset] ^= 1;
+        assert!(scan_stream(&corrupt, 32768).is_err(), "byte {offset}");
     }
 }
 
 #[test]
-fn a_cut_or_longer_file_is_refused() {
-    let file = golden("busy-3.4.23.db");
+fn truncated_or_extended_file_is_rejected() {
+    let file = read_golden("busy-3.4.23.db");
     for len in (0..file.len()).step_by(37).chain(file.len() - 40..file.len()) {
-        assert!(scan(&file[..len], 32768).is_err(), "{len} bytes");
+        assert!(scan_stream(&file[..len], 32768).is_err(), "{len} bytes");
     }
-    for more in [1, 32, 4096, 1 << 20] {
-        let longer = [file.clone(), vec![0; more]].concat();
-        let error = scan(&longer, 32768).unwrap_err();
+
+    for extra_bytes in [1, 32, 4096, 1 << 20] {
+        let longer = [file.clone(), vec![0; extra_bytes]].concat();
+        let error = scan_stream(&longer, 32768).unwrap_err();
         assert!(matches!(error, Error::Length { .. }), "{error}");
     }
 }
 
 #[test]
-fn files_that_are_no_database_are_refused() {
+fn non_database_files_are_rejected() {
     let noise: Vec<u8> =
         (0..300_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     for file in [vec![], vec![0; 31], vec![0; 5000], vec![0; 1 << 20], noise] {
         assert!(matches!(Db::open(file.as_slice()), Err(Error::NotBolt { .. })));
-        assert!(matches!(scan(&file, 4096), Err(Error::NotBolt { .. })));
+        assert!(matches!(scan_stream(&file, 4096), Err(Error::NotBolt { .. })));
     }
 }
 
-/// A free page that claims an overflow must not hide the used pages behind it from the scanner.
+/// A free page that claims overflow pages must not hide the used pages after it from the scanner.
 #[test]
 fn stale_headers_do_not_hide_pages() {
-    let mut bytes = etcd(4096, many(500, 300), meta(9));
+    let mut bytes = etcd_database(4096, pod_records(500, 300), meta_rows(9));
     let db = Db::open(bytes.clone()).unwrap();
-    let want = facts(&db).unwrap();
-    let spare = db.meta().high_water_mark;
-    let meta = etcdr_restore_engine::bolt::Meta { high_water_mark: spare + 1, ..*db.meta() };
-    // A stale leaf at the end whose last key lies behind the end of the database.
+    let expected = facts(&db).unwrap();
+    let stale_id = db.meta().high_water_mark;
+    let meta = etcdr_restore_engine::bolt::Meta { high_water_mark: stale_id + 1, ..*db.meta() };
+
+    // Append a stale leaf whose overflow extends past the end of the database.
     let mut stale = bytes[2 * 4096..3 * 4096].to_vec();
-    stale[..8].copy_from_slice(&spare.to_le_bytes());
+    stale[..8].copy_from_slice(&stale_id.to_le_bytes());
     stale[12] = 200;
     bytes.extend_from_slice(&stale);
-    // The first page of the tree becomes free and claims everything behind it.
+
+    // Raise the high-water mark in both meta pages to include the stale leaf.
     for page in [0u64, 1] {
-        let at = usize::try_from(page * 4096).unwrap();
-        bytes[at..at + 80].copy_from_slice(&meta.encode(page));
+        let offset = usize::try_from(page * 4096).unwrap();
+        bytes[offset..offset + 80].copy_from_slice(&meta.encode(page));
     }
+
     let mut scanner = SnapshotScanner::new();
     scanner.push(&with_digest(bytes)).unwrap();
-    let got = scanner.finish().unwrap().facts;
-    assert_eq!((got.revision, got.raft_index), (want.revision, want.raft_index));
+    let actual = scanner.finish().unwrap().facts;
+    assert_eq!((actual.revision, actual.raft_index), (expected.revision, expected.raft_index));
 }
 
 #[test]
-fn a_page_that_is_its_own_child_ends() {
-    let bytes = etcd(1024, many(400, 100), meta(7));
+fn self_referencing_branch_page_is_an_error() {
+    let bytes = etcd_database(1024, pod_records(400, 100), meta_rows(7));
     let db = Db::open(bytes.clone()).unwrap();
     for page in 2..db.meta().high_water_mark {
-        let at = usize::try_from(page * 1024).unwrap();
-        if bytes[at + 8] == 1 {
-            let mut broken = bytes.clone();
-            broken[at + 24..at + 32].copy_from_slice(&page.to_le_bytes());
-            exercise(&broken);
-            assert!(key_space(&Db::open(broken).unwrap(), None).is_err());
+        let offset = usize::try_from(page * 1024).unwrap();
+        if bytes[offset + 8] == 1 {
+            let mut corrupt = bytes.clone();
+            corrupt[offset + 24..offset + 32].copy_from_slice(&page.to_le_bytes());
+            run_all_readers(&corrupt);
+            assert!(key_space(&Db::open(corrupt).unwrap(), None).is_err());
         }
     }
-    assert_eq!(rows(&db, b"key").len(), 400);
+    assert_eq!(bucket_rows(&db, b"key").len(), 400);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn several_broken_places_get_an_answer(
-        spots in proptest::collection::vec((0usize..200 * 1024, any::<u8>()), 1..12)
+    fn multiple_corrupt_bytes_cause_no_panic(
+        corruptions in proptest::collection::vec((0usize..200 * 1024, any::<u8>()), 1..12)
     ) {
-        let mut bytes = etcd(1024, many(300, 120), meta(7));
-        for (at, byte) in spots {
-            // Not the metas: their checksum would only hide the rest.
-            let at = 2048 + at % (bytes.len() - 2048);
-            bytes[at] = byte;
+        let mut bytes = etcd_database(1024, pod_records(300, 120), meta_rows(7));
+        for (offset, byte) in corruptions {
+            // Skip the meta pages, because a meta checksum error would hide every other defect.
+            let offset = 2048 + offset % (bytes.len() - 2048);
+            bytes[offset] = byte;
         }
-        exercise(&bytes);
-        let _ = scan(&with_digest(bytes), 10_000);
+        run_all_readers(&bytes);
+        let _ = scan_stream(&with_digest(bytes), 10_000);
     }
 }

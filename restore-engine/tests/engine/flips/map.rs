@@ -1,61 +1,62 @@
-//! What each byte of a sound database is.
+//! Classifies every byte of a valid database by its role in the bbolt format.
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::page::{
     BUCKET_FLAG, BUCKET_HEADER, ELEMENT, FREELIST, HEADER, Header, LEAF, Node,
 };
 
-/// Kinds of bytes.
+/// The role of a byte in a bbolt file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
-    /// Magic, version, numbers and checksum of a meta page.
+pub(crate) enum ByteKind {
+    /// The magic number, version, other fields and checksum of a meta page.
     Meta,
-    /// Number and flags in the header of a meta page.
+    /// The page ID and flags in the header of a meta page.
     MetaHeader,
     /// The rest of a meta page's header, which no reader uses.
-    MetaUnread,
-    /// Free pages, what follows the last element's data, what follows a meta.
+    MetaHeaderUnused,
+    /// Free pages, and the padding after a page's last element or after the meta fields.
     Unused,
-    /// Number in the header of a page.
+    /// The page ID in a page header.
     PageId,
-    /// Its flags, in a page or an inline bucket.
+    /// The flags in the header of a page or an inline bucket.
     PageFlags,
-    /// Its count, in a page or an inline bucket.
+    /// The element count in the header of a page or an inline bucket.
     Count,
-    /// Its overflow.
+    /// The overflow page count in a page header.
     Overflow,
-    /// Flags of a leaf's element.
+    /// The flags of a leaf element.
     ElementFlags,
-    /// Positions and sizes, except those below.
+    /// An element's position and sizes, except for the sizes that have their own variants.
     Element,
-    /// Sizes of the last row of a page: what follows them is unused, so nothing shows that they are
-    /// wrong.
+    /// The key and value sizes of a leaf's last element. Only padding follows the element, so a
+    /// wrong size can go undetected.
     LastSize,
-    /// Size of the last key of a branch.
+    /// The size of the last key in a branch page.
     LastBranchKeySize,
-    /// Number of a child, or of a bucket's root.
+    /// The page ID of a branch's child or of a bucket's root.
     Child,
-    /// A key in a branch.
+    /// A key in a branch page.
     BranchKey,
-    /// A key of a row, and a bucket's name.
+    /// A key in a leaf page, including a bucket name.
     Key,
-    /// A value of a row.
+    /// A value in a leaf page.
     Value,
-    /// Sequence of a bucket, which etcd does not use.
+    /// The sequence number of a bucket, which etcd does not use.
     Sequence,
-    /// Number and overflow in the header of an inline page, which mean nothing there.
-    InlineUnread,
-    /// Sizes of the last row of an inline page: the value around it ends there.
-    InlineEnd,
-    /// A freelist: its count and its page numbers.
+    /// The page ID and overflow count in the header of an inline page, which are ignored.
+    InlineHeaderUnused,
+    /// The key and value sizes of an inline page's last element, which must end where the enclosing
+    /// value ends.
+    InlineLastSize,
+    /// The count and the page IDs of a freelist.
     Freelist,
 }
 
-impl Kind {
+impl ByteKind {
     pub(crate) const ALL: [Self; 20] = [
         Self::Meta,
         Self::MetaHeader,
-        Self::MetaUnread,
+        Self::MetaHeaderUnused,
         Self::Unused,
         Self::PageId,
         Self::PageFlags,
@@ -70,153 +71,168 @@ impl Kind {
         Self::Key,
         Self::Value,
         Self::Sequence,
-        Self::InlineUnread,
-        Self::InlineEnd,
+        Self::InlineHeaderUnused,
+        Self::InlineLastSize,
         Self::Freelist,
     ];
 }
 
 /// A file whose bytes are being classified.
-struct Map<'a> {
+struct ByteMap<'a> {
     bytes: &'a [u8],
     page_size: usize,
-    kinds: Vec<Kind>,
+    kinds: Vec<ByteKind>,
 }
 
-/// What each byte up to the end of the file is.
-pub(crate) fn map(bytes: &[u8]) -> Vec<Kind> {
-    made(bytes).kinds
+/// Returns the kind of each byte in the file.
+pub(crate) fn classify_bytes(bytes: &[u8]) -> Vec<ByteKind> {
+    build_map(bytes).kinds
 }
 
-/// Pages that no tree uses.
+/// Returns the IDs of the pages that no tree uses.
 pub(crate) fn free_pages(bytes: &[u8]) -> Vec<u64> {
-    let map = made(bytes);
+    let map = build_map(bytes);
     let pages = map.kinds.chunks(map.page_size).zip(0u64..);
-    let free = pages.filter(|(page, _)| page.iter().all(|kind| *kind == Kind::Unused));
-    // The middle of a large value is no free page.
+    let free = pages.filter(|(page, _)| page.iter().all(|kind| *kind == ByteKind::Unused));
+    // Overflow pages of large values are excluded, because their bytes are classified as values.
     free.map(|(_, id)| id).collect()
 }
 
-/// Pages of the tree below a page; none when it is no branch.
-pub(crate) fn below(bytes: &[u8], page: u64) -> Vec<u64> {
+/// Returns the IDs of all pages below `page`, or an empty list if it is not a branch page.
+pub(crate) fn descendants(bytes: &[u8], page: u64) -> Vec<u64> {
     let page_size = u64::from(Db::open(bytes).unwrap().page_size());
-    let at = page.checked_mul(page_size).and_then(|at| usize::try_from(at).ok());
-    let Some(node) = at.and_then(|at| bytes.get(at..)).and_then(|page| Node::parse(page).ok())
+    let offset = page.checked_mul(page_size).and_then(|offset| usize::try_from(offset).ok());
+    let Some(node) =
+        offset.and_then(|offset| bytes.get(offset..)).and_then(|page| Node::parse(page).ok())
     else {
         return Vec::new();
     };
     if node.is_leaf() {
         return Vec::new();
     }
+
     let children = node.children().map_while(|child| Some(child.ok()?.child));
-    children.flat_map(|child| [vec![child], below(bytes, child)].concat()).collect()
+    children.flat_map(|child| [vec![child], descendants(bytes, child)].concat()).collect()
 }
 
-fn made(bytes: &[u8]) -> Map<'_> {
+fn build_map(bytes: &[u8]) -> ByteMap<'_> {
     let meta = *Db::open(bytes).unwrap().meta();
     let page_size = usize::try_from(meta.page_size).unwrap();
-    let mut map = Map { bytes, page_size, kinds: vec![Kind::Unused; bytes.len()] };
+    let mut map = ByteMap { bytes, page_size, kinds: vec![ByteKind::Unused; bytes.len()] };
+
     for page in 0..2 {
-        let at = page * page_size;
-        map.set(at, 10, Kind::MetaHeader);
-        map.set(at + 10, 6, Kind::MetaUnread);
-        map.set(at + 16, 64, Kind::Meta);
+        let offset = page * page_size;
+        map.mark(offset, 10, ByteKind::MetaHeader);
+        map.mark(offset + 10, 6, ByteKind::MetaHeaderUnused);
+        map.mark(offset + 16, 64, ByteKind::Meta);
     }
-    map.page(meta.root);
+
+    map.classify_page(meta.root);
     if let Some(id) = meta.freelist {
-        let at = usize::try_from(id).unwrap() * page_size;
-        let header = map.header(at);
+        let offset = usize::try_from(id).unwrap() * page_size;
+        let header = map.header(offset);
         assert_eq!(header.flags, FREELIST);
-        map.set(at, 8, Kind::PageId);
-        map.set(at + 8, 2, Kind::PageFlags);
-        map.set(at + 10, 2, Kind::Freelist);
-        map.set(at + 12, 4, Kind::Overflow);
-        map.set(at + HEADER, usize::from(header.count) * 8, Kind::Freelist);
+        map.mark(offset, 8, ByteKind::PageId);
+        map.mark(offset + 8, 2, ByteKind::PageFlags);
+        map.mark(offset + 10, 2, ByteKind::Freelist);
+        map.mark(offset + 12, 4, ByteKind::Overflow);
+        map.mark(offset + HEADER, usize::from(header.count) * 8, ByteKind::Freelist);
     }
     map
 }
 
-impl Map<'_> {
-    fn set(&mut self, at: usize, len: usize, kind: Kind) {
-        self.kinds[at..at + len].fill(kind);
+impl ByteMap<'_> {
+    fn mark(&mut self, offset: usize, len: usize, kind: ByteKind) {
+        self.kinds[offset..offset + len].fill(kind);
     }
 
-    fn header(&self, at: usize) -> Header {
-        Header::parse(&self.bytes[at..]).unwrap()
+    fn header(&self, offset: usize) -> Header {
+        Header::parse(&self.bytes[offset..]).unwrap()
     }
 
-    fn u32(&self, at: usize) -> usize {
-        u32::from_le_bytes(self.bytes[at..at + 4].try_into().unwrap()) as usize
+    fn read_u32(&self, offset: usize) -> usize {
+        u32::from_le_bytes(self.bytes[offset..offset + 4].try_into().unwrap()) as usize
     }
 
-    fn u64(&self, at: usize) -> u64 {
-        u64::from_le_bytes(self.bytes[at..at + 8].try_into().unwrap())
+    fn read_u64(&self, offset: usize) -> u64 {
+        u64::from_le_bytes(self.bytes[offset..offset + 8].try_into().unwrap())
     }
 
-    fn page(&mut self, id: u64) {
-        let at = usize::try_from(id).unwrap() * self.page_size;
-        self.set(at, 8, Kind::PageId);
-        self.set(at + 12, 4, Kind::Overflow);
-        self.elements(at, false);
+    fn classify_page(&mut self, id: u64) {
+        let offset = usize::try_from(id).unwrap() * self.page_size;
+        self.mark(offset, 8, ByteKind::PageId);
+        self.mark(offset + 12, 4, ByteKind::Overflow);
+        self.classify_elements(offset, false);
     }
 
-    /// Flags, count and elements of a page that begins at a byte.
-    fn elements(&mut self, at: usize, inline: bool) {
-        let header = self.header(at);
-        self.set(at + 8, 2, Kind::PageFlags);
-        self.set(at + 10, 2, Kind::Count);
+    /// Classifies the flags, count and elements of the page that starts at `offset`.
+    fn classify_elements(&mut self, offset: usize, is_inline: bool) {
+        let header = self.header(offset);
+        self.mark(offset + 8, 2, ByteKind::PageFlags);
+        self.mark(offset + 10, 2, ByteKind::Count);
         for index in 0..usize::from(header.count) {
-            let element = at + HEADER + index * ELEMENT;
-            let last = index + 1 == usize::from(header.count);
+            let element = offset + HEADER + index * ELEMENT;
+            let is_last = index + 1 == usize::from(header.count);
             if header.flags == LEAF {
-                self.row(element, last, inline);
+                self.classify_leaf_element(element, is_last, is_inline);
             } else {
-                self.child(element, last);
+                self.classify_branch_element(element, is_last);
             }
         }
     }
 
-    fn row(&mut self, at: usize, last: bool, inline: bool) {
-        let (flags, pos) = (self.u32(at), self.u32(at + 4));
-        let (key, value) = (self.u32(at + 8), self.u32(at + 12));
-        let sizes = match (last, inline) {
-            (false, _) => Kind::Element,
-            (true, false) => Kind::LastSize,
-            (true, true) => Kind::InlineEnd,
+    fn classify_leaf_element(&mut self, offset: usize, is_last: bool, is_inline: bool) {
+        let flags = self.read_u32(offset);
+        let position = self.read_u32(offset + 4);
+        let key_size = self.read_u32(offset + 8);
+        let value_size = self.read_u32(offset + 12);
+        let sizes = match (is_last, is_inline) {
+            (false, _) => ByteKind::Element,
+            (true, false) => ByteKind::LastSize,
+            (true, true) => ByteKind::InlineLastSize,
         };
-        self.set(at, 4, Kind::ElementFlags);
-        self.set(at + 4, 4, Kind::Element);
-        self.set(at + 8, 8, sizes);
-        let start = at + pos;
-        self.set(start, key, Kind::Key);
+
+        self.mark(offset, 4, ByteKind::ElementFlags);
+        self.mark(offset + 4, 4, ByteKind::Element);
+        self.mark(offset + 8, 8, sizes);
+
+        let start = offset + position;
+        self.mark(start, key_size, ByteKind::Key);
         if flags == BUCKET_FLAG as usize {
-            self.bucket(start + key, value);
+            self.classify_bucket(start + key_size, value_size);
         } else {
-            self.set(start + key, value, Kind::Value);
+            self.mark(start + key_size, value_size, ByteKind::Value);
         }
     }
 
-    fn bucket(&mut self, at: usize, len: usize) {
-        let root = self.u64(at);
-        self.set(at, 8, Kind::Child);
-        self.set(at + 8, 8, Kind::Sequence);
+    fn classify_bucket(&mut self, offset: usize, len: usize) {
+        let root = self.read_u64(offset);
+        self.mark(offset, 8, ByteKind::Child);
+        self.mark(offset + 8, 8, ByteKind::Sequence);
         if root == 0 {
-            let page = at + BUCKET_HEADER;
+            let page = offset + BUCKET_HEADER;
             assert!(len > BUCKET_HEADER);
-            self.set(page, 8, Kind::InlineUnread);
-            self.set(page + 12, 4, Kind::InlineUnread);
-            self.elements(page, true);
+            self.mark(page, 8, ByteKind::InlineHeaderUnused);
+            self.mark(page + 12, 4, ByteKind::InlineHeaderUnused);
+            self.classify_elements(page, true);
         } else {
-            self.page(root);
+            self.classify_page(root);
         }
     }
 
-    fn child(&mut self, at: usize, last: bool) {
-        let (pos, key, child) = (self.u32(at), self.u32(at + 4), self.u64(at + 8));
-        self.set(at, 4, Kind::Element);
-        self.set(at + 4, 4, if last { Kind::LastBranchKeySize } else { Kind::Element });
-        self.set(at + 8, 8, Kind::Child);
-        self.set(at + pos, key, Kind::BranchKey);
-        self.page(child);
+    fn classify_branch_element(&mut self, offset: usize, is_last: bool) {
+        let position = self.read_u32(offset);
+        let key_size = self.read_u32(offset + 4);
+        let child = self.read_u64(offset + 8);
+
+        self.mark(offset, 4, ByteKind::Element);
+        self.mark(
+            offset + 4,
+            4,
+            if is_last { ByteKind::LastBranchKeySize } else { ByteKind::Element },
+        );
+        self.mark(offset + 8, 8, ByteKind::Child);
+        self.mark(offset + position, key_size, ByteKind::BranchKey);
+        self.classify_page(child);
     }
 }

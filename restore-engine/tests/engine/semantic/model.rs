@@ -1,4 +1,4 @@
-//! A simple model of a store: a list of all changes, and what etcd does with it.
+//! A simple in-memory model of etcd's MVCC store, with transactions, compaction and HashKV.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,20 +7,22 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::pb::disk;
 use prost::Message as _;
 
-use crate::support::{Row, build};
+use crate::support::{Row, build_database};
 
-/// One change of a key.
+/// A put or a deletion of one key at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) main: i64,
     pub(crate) sub: i64,
     pub(crate) key: String,
-    /// `None` deletes.
+    /// The new version of the key, or `None` for a deletion.
     pub(crate) put: Option<Version>,
 }
 
+/// The value and metadata that a put stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Version {
+    /// The revision at which the key was created.
     pub(crate) create: i64,
     pub(crate) version: i64,
     pub(crate) value: Vec<u8>,
@@ -28,6 +30,7 @@ pub(crate) struct Version {
 }
 
 impl Change {
+    /// Encodes the change as an MVCC record.
     pub(crate) fn row(&self) -> Row {
         let key =
             RowKey { main: Revision(self.main), sub: self.sub, tombstone: self.put.is_none() };
@@ -44,35 +47,39 @@ impl Change {
     }
 }
 
-/// What a transaction does.
+/// An operation in a transaction.
 #[derive(Debug, Clone)]
 pub(crate) enum Op {
+    /// A put, given by a key number, a value and a number that selects the lease.
     Put(u8, Vec<u8>, u8),
+    /// A deletion of the key with this number.
     Delete(u8),
 }
 
-/// A store with its whole history.
+/// A model of an MVCC store that also retains its full revision history.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Store {
+pub(crate) struct ModelStore {
     /// Every change that was ever made.
     pub(crate) changes: Vec<Change>,
-    /// Those that compactions left.
+    /// The changes that have survived compaction.
     pub(crate) rows: Vec<Change>,
     pub(crate) revision: i64,
+    /// The revision of the last compaction that was started.
     pub(crate) scheduled: Option<i64>,
+    /// The revision of the last compaction that was completed.
     pub(crate) finished: Option<i64>,
     pub(crate) leases: BTreeSet<i64>,
 }
 
-impl Store {
+impl ModelStore {
     pub(crate) fn new() -> Self {
         Self { revision: 1, ..Self::default() }
     }
 
-    /// The newest change of each live key up to `at`.
-    pub(crate) fn state(&self, at: i64) -> BTreeMap<String, Change> {
+    /// Returns the latest change of each key that is live at `revision`.
+    pub(crate) fn state(&self, revision: i64) -> BTreeMap<String, Change> {
         let mut state = BTreeMap::new();
-        for change in self.changes.iter().filter(|change| change.main <= at) {
+        for change in self.changes.iter().filter(|change| change.main <= revision) {
             match change.put {
                 Some(_) => state.insert(change.key.clone(), change.clone()),
                 None => state.remove(&change.key),
@@ -81,24 +88,27 @@ impl Store {
         state
     }
 
+    /// Applies `ops` as one transaction. The revision advances only if a key changes.
     pub(crate) fn txn(&mut self, ops: &[Op]) {
-        let (mut sub, mut touched) = (0, BTreeSet::new());
+        let mut sub = 0;
+        let mut touched = BTreeSet::new();
         for op in ops {
             let (Op::Put(number, ..) | Op::Delete(number)) = op;
             let key = format!("/registry/things/ns-{}/{number}", number % 3);
             let live = self.state(i64::MAX).remove(&key);
-            // etcd refuses to change a key twice in a transaction, and deletes only keys that
-            // exist.
+            // etcd does not allow two changes to a key in one transaction, and deletes only
+            // existing keys.
             if !touched.insert(*number) || (matches!(op, Op::Delete(_)) && live.is_none()) {
                 continue;
             }
+
             let main = self.revision + 1;
             let put = match op {
                 Op::Delete(_) => None,
                 Op::Put(_, value, lease) => {
-                    let before = live.and_then(|change| change.put);
-                    let (create, version) =
-                        before.map_or((main, 1), |before| (before.create, before.version + 1));
+                    let previous = live.and_then(|change| change.put);
+                    let (create, version) = previous
+                        .map_or((main, 1), |previous| (previous.create, previous.version + 1));
                     let lease = i64::from(*lease % 4);
                     self.leases.extend((lease != 0).then_some(lease));
                     Some(Version { create, version, value: value.clone(), lease })
@@ -112,44 +122,50 @@ impl Store {
         self.revision += i64::from(sub > 0);
     }
 
-    /// Compacts at `at`, removing at most `batch` rows. `keeps` is what etcd does from 3.4.34 and
-    /// 3.5.16 on: a deletion at the compact revision itself stays.
-    pub(crate) fn compact(&mut self, at: i64, keeps: bool, batch: usize) {
-        if at <= self.scheduled.unwrap_or(0) || at > self.revision {
+    /// Compacts at `revision`, removing at most `batch` records. If `keeps_tombstone` is set, a
+    /// tombstone at the compact revision survives, as it does since etcd 3.4.34 and 3.5.16.
+    pub(crate) fn compact(&mut self, revision: i64, keeps_tombstone: bool, batch: usize) {
+        if revision <= self.scheduled.unwrap_or(0) || revision > self.revision {
             return;
         }
-        self.scheduled = Some(at);
+        self.scheduled = Some(revision);
+
         let mut newest = BTreeMap::new();
-        for row in self.rows.iter().filter(|row| row.main <= at) {
+        for row in self.rows.iter().filter(|row| row.main <= revision) {
             newest.insert(row.key.clone(), (row.main, row.sub));
         }
-        let (mut left, mut removed) = (batch, 0);
+
+        let mut remaining = batch;
+        let mut removed = 0;
         self.rows.retain(|row| {
             let is_newest = newest.get(&row.key) == Some(&(row.main, row.sub));
-            let stays =
-                row.main > at || (is_newest && (row.put.is_some() || (keeps && row.main == at)));
-            if stays || left == 0 {
+            let survives = row.main > revision
+                || (is_newest && (row.put.is_some() || (keeps_tombstone && row.main == revision)));
+            if survives || remaining == 0 {
                 return true;
             }
-            left -= 1;
+            remaining -= 1;
             removed += 1;
             false
         });
-        if left > 0 {
-            self.finished = Some(at);
+
+        if remaining > 0 {
+            self.finished = Some(revision);
         }
     }
 
+    /// Returns the compact revision, or -1 if the store was never compacted.
     pub(crate) fn compacted(&self) -> i64 {
         self.scheduled.unwrap_or(-1)
     }
 
-    /// FORMATS.md 5.1.
-    pub(crate) fn hash_kv(&self, at: i64) -> u32 {
+    /// Computes HashKV at `revision`, as specified in FORMATS.md section 5.1.
+    pub(crate) fn hash_kv(&self, revision: i64) -> u32 {
         let keep: BTreeSet<_> =
-            self.state(at).into_values().map(|change| (change.main, change.sub)).collect();
-        let (mut bytes, compact) = (b"key".to_vec(), self.compacted());
-        for row in self.rows.iter().filter(|row| row.main <= at) {
+            self.state(revision).into_values().map(|change| (change.main, change.sub)).collect();
+        let mut bytes = b"key".to_vec();
+        let compact = self.compacted();
+        for row in self.rows.iter().filter(|row| row.main <= revision) {
             let superseded =
                 row.main <= compact && !keep.is_empty() && !keep.contains(&(row.main, row.sub));
             if !(superseded || row.main == compact && row.put.is_none()) {
@@ -161,16 +177,20 @@ impl Store {
         crc32c::crc32c(&bytes)
     }
 
+    /// Returns the buckets of an etcd database that contains this store.
     pub(crate) fn buckets(&self) -> Vec<(&'static [u8], Vec<Row>)> {
-        let revision = |main: i64| RowKey::put(Revision(main), 0).encode();
+        let revision_key = |main: i64| RowKey::put(Revision(main), 0).encode();
         let mut meta = vec![
             (b"confState".to_vec(), br#"{"voters":[1],"auto_leave":false}"#.to_vec()),
             (b"consistent_index".to_vec(), 77u64.to_be_bytes().to_vec()),
             (b"term".to_vec(), 3u64.to_be_bytes().to_vec()),
         ];
-        meta.extend(self.finished.map(|at| (b"finishedCompactRev".to_vec(), revision(at))));
-        meta.extend(self.scheduled.map(|at| (b"scheduledCompactRev".to_vec(), revision(at))));
+        meta.extend(self.finished.map(|main| (b"finishedCompactRev".to_vec(), revision_key(main))));
+        meta.extend(
+            self.scheduled.map(|main| (b"scheduledCompactRev".to_vec(), revision_key(main))),
+        );
         meta.sort();
+
         let lease = |id: &i64| {
             let lease = disk::Lease { id: Some(*id), ttl: Some(60), remaining_ttl: None };
             (id.to_be_bytes().to_vec(), lease.encode_to_vec())
@@ -191,6 +211,6 @@ impl Store {
     }
 
     pub(crate) fn database(&self, page_size: u32) -> Vec<u8> {
-        build(page_size, &self.buckets())
+        build_database(page_size, &self.buckets())
     }
 }
