@@ -160,7 +160,7 @@ fn agent_cases() -> Vec<KeyCase> {
         (
             "agent.state_dir",
             "agent, snapshot save, restore, verify",
-            CoveredBy("an_agent_goes_on_and_says_what_has_changed_until_it_is_accepted"),
+            CoveredBy("agent_keeps_saving_and_reports_a_changed_repository_until_accepted"),
         ),
         ("agent.http_hosts", AGENT, CoveredBy("loopback_server_rejects_unknown_host_names")),
         (
