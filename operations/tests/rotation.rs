@@ -30,7 +30,7 @@ use object_store::ObjectStore;
 use object_store::memory::InMemory;
 
 use support::fault::{Fault, FaultStore, How};
-use support::liar::{Lie, LyingStore};
+use support::silent_fault::{Lie, LyingStore};
 use support::{drain, hold, id, noise, patience, save};
 
 /// The hours at which the test snapshots are taken.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::support::fault::{Fault, FaultStore, How};
-use crate::support::liar::{Lie, LyingStore};
+use crate::support::silent_fault::{Lie, LyingStore};
 use crate::support::{Keys, drain, id, info, keys_in, noise, options, patience, save, time};
 use etcdr_repository::{
     Error, Location, PublicKey, Repository, Result, SigningKey, StoreFault, TransferError,

@@ -3,16 +3,16 @@
 //! All tests are in one binary, because linking each additional binary is slow.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod conditions;
 mod conformance;
 mod copying;
+mod environment;
 mod faults;
 mod ledger;
+mod limited_backends;
 mod lineages;
-mod lying;
-mod many;
+mod listing_cost;
+mod permissions;
 mod pieces;
-mod private;
 mod pruning;
+mod silent_faults;
 mod support;
-mod variables;

@@ -9,7 +9,7 @@ use etcdr_restore_engine::{Error, buckets};
 use etcdr_schemas::Revision;
 
 mod defects;
-mod hostile;
+mod malformed;
 mod patching;
 mod writing;
 

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use etcdr_tests::backup::Backup;
 use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::lies::{Kind, Lie, Work};
 use etcdr_tests::process::Said;
 use etcdr_tests::rounds;
 use etcdr_tests::s3::S3;
+use etcdr_tests::silent_faults::{Kind, Lie, Work};
 use etcdr_tests::versions;
 use serde_json::Value;
 

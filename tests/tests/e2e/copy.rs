@@ -13,10 +13,10 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use etcdr_tests::backup::{Backup, files_under};
-use etcdr_tests::lies::{Kind, Lie, Work};
 use etcdr_tests::process::Said;
 use etcdr_tests::rounds;
 use etcdr_tests::s3::S3;
+use etcdr_tests::silent_faults::{Kind, Lie, Work};
 use etcdr_tests::source::Source;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};

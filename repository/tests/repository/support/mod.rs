@@ -4,8 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 pub(crate) mod fault;
-pub(crate) mod liar;
 pub(crate) mod s3;
+pub(crate) mod silent_fault;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,7 +9,7 @@ use etcdr_restore_engine::bolt::{Db, Meta};
 use etcdr_restore_engine::check::structure;
 use etcdr_schemas::{Hidden, ReadAt};
 
-use crate::support::victim::{
+use crate::support::corruptible::{
     COUNT_OFFSET, CorruptibleDb, ELEMENTS_OFFSET, FLAGS_OFFSET, OVERFLOW_OFFSET, PAGE_SIZE,
 };
 use crate::support::{build_database, structure_codes, structure_findings};

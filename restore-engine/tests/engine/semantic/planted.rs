@@ -14,7 +14,7 @@ use etcdr_schemas::report::{Finding, Level};
 
 use super::model::{Change, ModelStore, Op, Version};
 use crate::semantic::examine_both;
-use crate::support::victim::{
+use crate::support::corruptible::{
     COUNT_OFFSET, CorruptibleDb, ELEMENTS_OFFSET, FLAGS_OFFSET, OVERFLOW_OFFSET,
 };
 use crate::support::{GOLDEN_FILES, Row, build_database, put_record, read_golden, with_digest};

@@ -2,8 +2,8 @@
 
 #![allow(dead_code, reason = "each test binary uses its own part of this")]
 
+pub(crate) mod corruptible;
 pub(crate) mod log;
-pub(crate) mod victim;
 
 use std::fmt::Write as _;
 use std::io::Cursor;

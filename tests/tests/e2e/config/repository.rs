@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use super::{ConfigFixture, CoveredBy, Inline, KeyCase, StubHttpServer};
 
 const COPY_TEST: &str = "copies_go_from_a_directory_to_a_bucket_and_back";
-const MONITOR_ONLY_TEST: &str = "monitor_only_agent_drills_the_newest_files_and_reports_each_problem";
+const MONITOR_ONLY_TEST: &str =
+    "monitor_only_agent_drills_the_newest_files_and_reports_each_problem";
 const AGENT_COPY_TEST: &str =
     "the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_is_not_to";
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::support::liar::{Lie, LyingStore};
+use crate::support::silent_fault::{Lie, LyingStore};
 use crate::support::{Keys, hold, id, info, keys_in, options, patience, save, text, time};
 use bytes::Bytes;
 use chrono::Duration;
