@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_repository::{Location, Patience, Repository};
+use etcdr_repository::{Location, Repository, RetryPolicy};
 use etcdr_schemas::repository::RepositoryInfo;
 use object_store::ObjectStore;
 
@@ -18,6 +18,6 @@ pub(crate) async fn repository(store: Arc<dyn ObjectStore>) -> Repository {
         conditional_writes: None,
         extra: serde_json::Map::new(),
     };
-    let timeouts = Patience::new(Duration::ZERO, Duration::ZERO);
+    let timeouts = RetryPolicy::new(Duration::ZERO, Duration::ZERO);
     Repository::init_on(store, &Location::memory(), timeouts, info).await.expect("an empty store")
 }

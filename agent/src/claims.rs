@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
-use crate::event::{ClaimOutcome, MemberSeen, MemberState};
+use crate::event::{ClaimOutcome, MemberState, ObservedMember};
 
 /// The identity that this agent writes into its lock records.
 #[derive(Debug, Clone)]
@@ -372,7 +372,7 @@ impl<'a> HeldClaim<'a> {
     /// Returns `true` if the signed manifest of snapshot `id` shows that it was taken for this run.
     async fn is_snapshot_of_this_run(&self, id: &SnapshotId) -> Result<bool, Error> {
         let loaded = match self.repository.manifest(&self.slot.lineage.name, id).await {
-            Err(error) if error.store_fault().is_some_and(StoreFault::passes) => {
+            Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
                 return Err(error.into());
             }
             Err(_) => return Ok(false),
@@ -452,7 +452,7 @@ impl ClaimState {
 ///
 /// Unreachable members are excluded, as are etcd 3.4 learners, which cannot serve snapshots.
 #[must_use]
-pub(crate) fn rank_members(members: &[MemberSeen], max_lag: u64) -> Vec<MemberId> {
+pub(crate) fn rank_members(members: &[ObservedMember], max_lag: u64) -> Vec<MemberId> {
     let newest_revision = members
         .iter()
         .filter_map(|member| Some(member.state.as_ref().ok()?.revision.0))
@@ -480,7 +480,7 @@ pub(crate) fn rank_members(members: &[MemberSeen], max_lag: u64) -> Vec<MemberId
 /// cannot provide a snapshot, its agent ranks last.
 #[must_use]
 pub(crate) fn agent_rank(
-    members: &[MemberSeen],
+    members: &[ObservedMember],
     local_member: Option<MemberId>,
     max_lag: u64,
 ) -> usize {
@@ -495,7 +495,7 @@ mod order_tests {
 
     use super::*;
 
-    fn member(id: u64, change: impl FnOnce(&mut MemberState)) -> MemberSeen {
+    fn member(id: u64, change: impl FnOnce(&mut MemberState)) -> ObservedMember {
         let mut state = MemberState {
             version: "3.5.30".to_owned(),
             leader: false,
@@ -508,7 +508,7 @@ mod order_tests {
             cluster_id: etcdr_schemas::ClusterId(7),
         };
         change(&mut state);
-        MemberSeen {
+        ObservedMember {
             id: MemberId(id),
             name: String::new(),
             own: false,
@@ -520,7 +520,7 @@ mod order_tests {
 
     #[test]
     fn healthy_up_to_date_followers_rank_first() {
-        let down = MemberSeen { state: Err("gone".to_owned()), ..member(1, |_| {}) };
+        let down = ObservedMember { state: Err("gone".to_owned()), ..member(1, |_| {}) };
         let members = [
             down,
             member(2, |state| state.leader = true),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::Work;
+use etcdr_operations::OperationKind;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
 
@@ -143,7 +143,7 @@ impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         const NOT_RECORDED: &str = "No etcd keys or existing snapshots were modified.";
         match self {
-            Self::Operation(error) => error.diagnosis_after(Work::Save),
+            Self::Operation(error) => error.diagnosis_after(OperationKind::Save),
             Self::Admin(error) => error.diagnosis(),
             Self::ClaimLost { .. } => Diagnosis::permanent(
                 ExitCode::Claimed,

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{Archived, ArchivedTimes};
+use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_operations::capture::{LineageRemarks, Stages};
-use etcdr_operations::drill_reports::KeptDrills;
+use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_operations::key_pairs::KeyFault;
 use etcdr_repository::{Candidate, Clusters, DeletedSnapshot, ImageBytes, StoreWait};
 use etcdr_schemas::config::Problem;
@@ -21,42 +21,42 @@ use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, MemberId, MessagePart, Notice, Quorum, Revision, SnapshotId};
 
-pub use etcdr_operations::maintenance::{MemberSeen, MemberState};
+pub use etcdr_operations::maintenance::{MemberState, ObservedMember};
 
 /// An event emitted by the agent's main loop or one of its tasks.
 #[derive(Debug, Clone)]
 pub enum Event {
     /// The etcd members were polled for their status.
-    Members(Vec<MemberSeen>),
+    Members(Vec<ObservedMember>),
     /// The current quorum state of the cluster, or `None` if it is unknown.
     Quorum(Option<Quorum>),
     /// A member has become unreachable, or was unreachable when it was first polled.
     MemberSilent {
         /// The unreachable member.
-        member: MemberSeen,
+        member: ObservedMember,
         /// The error from the status request.
         reason: String,
     },
     /// A previously unreachable member is responding again.
     MemberBack {
         /// The member that has recovered.
-        member: MemberSeen,
+        member: ObservedMember,
     },
     /// The cluster lost or regained quorum.
     QuorumChanged(Quorum),
     /// The etcd alarms that are currently active.
     Alarms(Vec<Alarm>),
     /// The configured schedules and their next run times.
-    Schedules(Vec<ScheduleSeen>),
+    Schedules(Vec<ScheduleState>),
     /// The pauses that apply to all agents. Emitted when they change, and repeated while they last.
     /// An empty list means that all pauses were lifted.
     PausedForAll(Vec<SharedPause>),
     /// The snapshots in the primary repository were listed.
-    Catalog(CatalogSeen),
+    Catalog(CatalogSummary),
     /// The progress of snapshot replication to a secondary repository.
-    Copies(CopiesSeen),
+    Copies(SnapshotReplication),
     /// The progress of change archive replication to a secondary repository.
-    ChangesCopied(ChangesSeen),
+    ChangesCopied(ArchiveReplication),
     /// Snapshots were copied to a secondary repository.
     SnapshotsCopied {
         /// The name of the secondary repository.
@@ -167,7 +167,7 @@ pub enum Event {
         schedule: Option<String>,
     },
     /// A snapshot was saved.
-    Captured(Box<Captured>),
+    Captured(Box<CapturedSnapshot>),
     /// An attempt to take a snapshot failed, and no snapshot was recorded.
     CaptureFailed {
         /// The name of the schedule, or `None` for an on-demand snapshot.
@@ -196,7 +196,7 @@ pub enum Event {
         verdict: Verdict,
     },
     /// New drill reports were read from the repository.
-    Drills(Arc<KeptDrills>),
+    Drills(Arc<StoredDrills>),
     /// This agent started a drill.
     DrillBegan,
     /// A drill was delayed or interrupted by an operation with higher priority. The drill restarts
@@ -211,7 +211,7 @@ pub enum Event {
         error: String,
     },
     /// The retention policy was applied.
-    Pruned(PruneSeen),
+    Pruned(PruneSummary),
     /// The entire prune run failed.
     PruneFailed {
         /// The error message.
@@ -239,7 +239,7 @@ pub enum Event {
     /// The TLS certificates that this host presents. Emitted when they change, and every hour.
     Certificates(Vec<CertificateStatus>),
     /// The progress or failure of continuous backup to the change archive.
-    Stream(ArchiveSeen),
+    Stream(ArchiveUpdate),
     /// A forecast of when the database will reach its quota at the current growth rate.
     Quota {
         /// The quota in bytes.
@@ -289,7 +289,7 @@ pub enum FailureCause {
 impl FailureCause {
     /// Classifies an error by the component that caused it.
     #[must_use]
-    pub const fn of(error: &crate::Error) -> Self {
+    pub const fn from_error(error: &crate::Error) -> Self {
         match error {
             crate::Error::Operation(etcdr_operations::Error::Node(_)) => Self::Etcd,
             error if error.store_fault().is_some() => Self::Store,
@@ -300,7 +300,7 @@ impl FailureCause {
 
 /// The current state of a snapshot schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ScheduleSeen {
+pub struct ScheduleState {
     /// The name of the schedule.
     pub name: String,
     /// The cron expression of the schedule.
@@ -316,7 +316,7 @@ pub struct ScheduleSeen {
 
 /// A summary of this cluster's snapshots, from a listing of the repository.
 #[derive(Debug, Clone, Default)]
-pub struct CatalogSeen {
+pub struct CatalogSummary {
     /// The total number of snapshots.
     pub snapshots: u64,
     /// The size of the stored snapshot data, with and without a manifest.
@@ -324,14 +324,14 @@ pub struct CatalogSeen {
     /// A bounded list of deliberately deleted snapshots, most recent first.
     pub deleted: Vec<DeletedSnapshot>,
     /// A bounded list of the newest snapshots, newest first.
-    pub newest: Vec<SnapshotSeen>,
+    pub newest: Vec<ListedSnapshot>,
     /// The etcd clusters that have snapshots under this cluster name.
     pub clusters: Clusters,
 }
 
 /// A snapshot in a listing of the repository.
 #[derive(Debug, Clone)]
-pub struct SnapshotSeen {
+pub struct ListedSnapshot {
     /// The properties that determine whether this is the newest restorable snapshot.
     pub candidate: Candidate,
     /// The name of the schedule for which the snapshot was taken, if known.
@@ -360,7 +360,7 @@ pub enum ClaimOutcome {
 
 /// A snapshot that this agent has just saved.
 #[derive(Debug, Clone)]
-pub struct Captured {
+pub struct CapturedSnapshot {
     /// The name of the schedule, or `None` for an on-demand snapshot.
     pub schedule: Option<String>,
     /// The snapshot manifest.
@@ -381,7 +381,7 @@ pub struct Captured {
 
 /// The totals of a prune run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PruneSeen {
+pub struct PruneSummary {
     /// The number of snapshots retained.
     pub kept: u64,
     /// The number of snapshots deleted.
@@ -395,7 +395,7 @@ pub struct PruneSeen {
     pub withheld: u64,
 }
 
-impl From<&PruneReport> for PruneSeen {
+impl From<&PruneReport> for PruneSummary {
     fn from(report: &PruneReport) -> Self {
         let totals = &report.totals;
         Self {
@@ -411,9 +411,9 @@ impl From<&PruneReport> for PruneSeen {
 
 /// An update on the state of the change archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ArchiveSeen {
+pub enum ArchiveUpdate {
     /// The current progress of archiving.
-    Archived(Archived),
+    Archived(ArchiveProgress),
     /// The time ranges that the change archive in the repository covers.
     Kept(ArchivedTimes),
     /// The hash that members reported for an archived revision.
@@ -427,13 +427,20 @@ pub enum ArchiveSeen {
 }
 
 #[doc(hidden)]
-pub use ArchiveSeen as StreamSeen;
+pub use ArchiveUpdate as StreamSeen;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{
+    ArchiveSeen, Captured, CatalogSeen, ChangesSeen, CopiesSeen, PruneSeen, ScheduleSeen,
+    SnapshotSeen,
+};
 
 // Members.
 
 /// Returns the etcd cluster ID reported by the local member, or else by any other reachable member.
 #[must_use]
-pub fn cluster_of(members: &[MemberSeen]) -> Option<ClusterId> {
+pub fn cluster_of(members: &[ObservedMember]) -> Option<ClusterId> {
     let find_cluster_id = |is_local| {
         let mut matching = members.iter().filter(move |member| member.own == is_local);
         matching.find_map(|member| Some(member.state.as_ref().ok()?.cluster_id))
@@ -445,7 +452,7 @@ pub fn cluster_of(members: &[MemberSeen]) -> Option<ClusterId> {
 
 /// The progress of snapshot replication to a secondary repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CopiesSeen {
+pub struct SnapshotReplication {
     /// The name of the secondary repository.
     pub repository: String,
     /// The URL of the secondary repository.
@@ -475,7 +482,7 @@ pub struct CopyFailure {
 
 /// The progress of change archive replication to a secondary repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChangesSeen {
+pub struct ArchiveReplication {
     /// The name of the secondary repository.
     pub repository: String,
     /// `true` if this agent replicates the change archive, and `false` if another agent does.
@@ -486,4 +493,4 @@ pub struct ChangesSeen {
     pub error: Option<String>,
 }
 
-etcdr_schemas::has_notices!(Captured { warnings: Warning });
+etcdr_schemas::has_notices!(CapturedSnapshot { warnings: Warning });

@@ -5,6 +5,10 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{ClustersReport, DrillStatus, ProblemKind};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::proven;
+
 /// Formats a duration with at most two units: `45 s`, `12 min`, `2 h 5 min`, `3 d 4 h`.
 #[must_use]
 pub fn span(seconds: u64) -> String {
@@ -70,7 +74,7 @@ pub fn relative(at: DateTime<Utc>, now: DateTime<Utc>) -> String {
 
 /// Describes the last successful drill: `last passed 3 h ago (snapshot from 02:15, …)`.
 #[must_use]
-pub fn proven(drills: &DrillStatus, now: DateTime<Utc>) -> String {
+pub fn last_passed_drill(drills: &DrillStatus, now: DateTime<Utc>) -> String {
     let last_passed = drills.proven.as_ref();
     let Some((ended_at, restore)) =
         last_passed.and_then(|drill| Some((drill.ended_at, drill.proven.as_ref()?)))

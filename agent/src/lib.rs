@@ -58,6 +58,7 @@ pub mod admin;
 pub(crate) mod claims;
 pub mod command;
 pub mod configuration;
+mod deprecated;
 mod error;
 pub mod event;
 pub mod format;
@@ -75,5 +76,9 @@ pub mod supervisor;
 pub use error::Error;
 pub use etcdr_operations::schedule;
 pub use run::DrillProgram;
-pub use serve::{Notice, Outside, serve};
-pub use supervisor::{Supervisor, Wanted};
+pub use serve::{AgentEnvironment, Notice, serve};
+pub use supervisor::{DesiredState, Supervisor};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Outside, Wanted};

@@ -10,7 +10,9 @@ use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, Verdict};
 use etcdr_schemas::{MemberId, Revision, SnapshotId};
 use tracing::{debug, error, info, warn};
 
-use crate::event::{ArchiveSeen, Captured, ClaimOutcome, Event, MemberSeen, PruneSeen};
+use crate::event::{
+    ArchiveUpdate, CapturedSnapshot, ClaimOutcome, Event, ObservedMember, PruneSummary,
+};
 
 /// The clock skew, in seconds, at which a warning is logged.
 const SKEW_WARNING_SECONDS: i64 = 10;
@@ -28,7 +30,7 @@ pub struct Log {
 
 impl Log {
     /// Logs an event. Events that recur without change are logged at `debug` level at most.
-    pub fn line(&self, event: &Event) {
+    pub fn record(&self, event: &Event) {
         if self.repeats_missing_repository(event) {
             debug!(?event, "the repository is still missing");
         } else {
@@ -98,9 +100,11 @@ impl Log {
             }
             Event::Stream(update) => {
                 let errors = match update {
-                    ArchiveSeen::Failed(error) | ArchiveSeen::Lost(error) => vec![error.clone()],
-                    ArchiveSeen::Archived(_) | ArchiveSeen::Off => Vec::new(),
-                    ArchiveSeen::Kept(_) | ArchiveSeen::Compared(_) => return,
+                    ArchiveUpdate::Failed(error) | ArchiveUpdate::Lost(error) => {
+                        vec![error.clone()]
+                    }
+                    ArchiveUpdate::Archived(_) | ArchiveUpdate::Off => Vec::new(),
+                    ArchiveUpdate::Kept(_) | ArchiveUpdate::Compared(_) => return,
                 };
                 for error in self.filter_new("stream", errors) {
                     warn!(error, "cannot archive changes");
@@ -262,7 +266,7 @@ fn log_verification(id: &SnapshotId, level: Level, verdict: &Verdict) {
 }
 
 /// Logs that a member has become unreachable.
-fn log_unreachable_member(member: &MemberSeen, reason: &str) {
+fn log_unreachable_member(member: &ObservedMember, reason: &str) {
     let id = member.id;
     let name = &member.name;
     if member.own {
@@ -296,7 +300,7 @@ fn log_store_wait(wait: &StoreWait) {
 }
 
 /// Logs a saved snapshot, followed by its notes and warnings.
-fn log_snapshot(captured: &Captured) {
+fn log_snapshot(captured: &CapturedSnapshot) {
     let manifest = &captured.manifest;
     let stages = captured.stages;
     info!(
@@ -346,7 +350,7 @@ fn log_lock_outcome(schedule: &str, tick: &str, outcome: ClaimOutcome, holder: &
 fn log_maintenance_event(event: &Event) {
     match event {
         Event::Pruned(totals) => {
-            let PruneSeen { kept, deleted, swept, bytes, withheld } = *totals;
+            let PruneSummary { kept, deleted, swept, bytes, withheld } = *totals;
             info!(kept, deleted, swept, bytes, withheld, "applied the retention policy");
         }
         Event::PruneFailed { error } => error!(error, "cannot apply the retention policy"),

@@ -7,14 +7,14 @@ use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
 use crate::event::Event;
 
 pub use etcdr_operations::maintenance::{
-    MAX_LAG, Members, Probe, Refusal, Round, Situation, plan, quorum_of,
+    MAX_LAG, Members, Probe, Refusal, Round, RoundConditions, plan, quorum_of,
 };
 
 /// Runs [`maintenance::defragment`] and emits an event for each step.
 pub async fn defragment(
     members: &Members,
     config: &DefragmentConfig,
-    situation: &(dyn Fn() -> Situation + Sync),
+    situation: &(dyn Fn() -> RoundConditions + Sync),
     emit: &mut (dyn FnMut(Event) + Send),
 ) -> Round {
     let mut emit_step = |step| {
@@ -40,5 +40,5 @@ pub async fn compact(client: &Client, config: &CompactConfig) -> Option<Event> {
 #[must_use]
 pub fn quota(forecast: &plan::Forecast, quota: Option<u64>) -> Option<Event> {
     let quota = quota?;
-    Some(Event::Quota { quota, size: forecast.size()?, left: forecast.left(quota) })
+    Some(Event::Quota { quota, size: forecast.size()?, left: forecast.time_until_quota(quota) })
 }

@@ -20,7 +20,11 @@ mod clusters;
 mod counters;
 mod gauges;
 
-pub use clusters::{CLUSTERS_TABLE, of_clusters};
+pub use clusters::{CLUSTERS_TABLE, encode_clusters};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Row, of_clusters};
 
 /// The HTTP content type of the text that [`Metrics::encode`] returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -221,7 +225,7 @@ const fn verification_labels(level: Level, outcome: AuditOutcome) -> ByLevelOutc
 
 /// The definition of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Row {
+pub struct MetricDefinition {
     /// The sample name. For a histogram, this excludes the `_bucket`, `_sum` and `_count` suffixes.
     pub name: &'static str,
     /// The metric type: `gauge`, `counter` or `histogram`.
@@ -232,25 +236,25 @@ pub struct Row {
     pub help: &'static str,
 }
 
-const fn gauge(name: &'static str, help: &'static str) -> Row {
-    Row { name, kind: "gauge", labels: &[], help }
+const fn gauge(name: &'static str, help: &'static str) -> MetricDefinition {
+    MetricDefinition { name, kind: "gauge", labels: &[], help }
 }
 
-const fn counter(name: &'static str, help: &'static str) -> Row {
-    Row { name, kind: "counter", labels: &[], help }
+const fn counter(name: &'static str, help: &'static str) -> MetricDefinition {
+    MetricDefinition { name, kind: "counter", labels: &[], help }
 }
 
-const fn histogram(name: &'static str, help: &'static str) -> Row {
-    Row { name, kind: "histogram", labels: &[], help }
+const fn histogram(name: &'static str, help: &'static str) -> MetricDefinition {
+    MetricDefinition { name, kind: "histogram", labels: &[], help }
 }
 
-const fn with_labels(labels: &'static [&'static str], row: Row) -> Row {
-    Row { labels, ..row }
+const fn with_labels(labels: &'static [&'static str], row: MetricDefinition) -> MetricDefinition {
+    MetricDefinition { labels, ..row }
 }
 
 /// The definitions of all agent metrics, starting with the most important.
 #[rustfmt::skip]
-pub const TABLE: [Row; 75] = [
+pub const TABLE: [MetricDefinition; 75] = [
     gauge("etcdr_newest_restorable_snapshot_timestamp_seconds",
         "Unix time at which the newest restorable snapshot was started; 0 if there is none"),
     gauge("etcdr_newest_restorable_snapshot_age_seconds",
@@ -411,6 +415,6 @@ pub const TABLE: [Row; 75] = [
 ];
 
 /// Returns the definition of the metric called `name`.
-fn find_row(name: &str) -> Option<&'static Row> {
+fn find_row(name: &str) -> Option<&'static MetricDefinition> {
     TABLE.iter().find(|row| row.name == name)
 }

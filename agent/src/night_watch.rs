@@ -25,7 +25,7 @@ use crate::Error;
 use crate::pages::{self, ClusterPages};
 use crate::run::drilling::{TEARDOWN_TIMEOUT, check_drill_exit};
 use crate::schedule::Schedule;
-use crate::serve::{Notice, Outside, listen};
+use crate::serve::{AgentEnvironment, Notice, listen};
 
 /// The drill schedule that applies if `drills.cron` is not set.
 const DEFAULT_DRILL_CRON: &str = "15 5 * * *";
@@ -40,7 +40,7 @@ struct LatestSurvey {
 
 /// The state that the survey loop, the drill loop and the status page share.
 struct BackupMonitor {
-    outside: Outside,
+    outside: AgentEnvironment,
     latest_survey: watch::Sender<Option<Arc<LatestSurvey>>>,
     /// Triggers a survey before the next one is due.
     survey_requested: Notify,
@@ -51,7 +51,11 @@ struct BackupMonitor {
 /// # Errors
 /// Fails at startup if the HTTP address cannot be bound, or if there is no directory for the drill
 /// reports.
-pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Result<(), Error> {
+pub async fn serve(
+    settings: Settings,
+    outside: AgentEnvironment,
+    stop: &StopFlag,
+) -> Result<(), Error> {
     for repository_settings in clusters::repositories(&settings) {
         if repository_settings.config.repository.has_files() {
             repository_settings.open_reports().await?;
@@ -61,7 +65,7 @@ pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Res
     let agent_config = settings.config.agent.clone();
     let listener =
         if agent_config.http.is_empty() { None } else { Some(listen(&agent_config.http).await?) };
-    let _shutdown_receiver = stop.wind_up(TEARDOWN_TIMEOUT + Duration::from_secs(2));
+    let _shutdown_receiver = stop.request_grace_period(TEARDOWN_TIMEOUT + Duration::from_secs(2));
 
     let monitor = BackupMonitor {
         outside,
@@ -224,7 +228,7 @@ impl BackupMonitor {
         let drill = async {
             let mut process = program.start(settings, &self.outside.name)?;
             let exit = tokio::select! {
-                exit = timeout(limit, process.ended()) => exit.ok(),
+                exit = timeout(limit, process.wait_for_exit()) => exit.ok(),
                 () = stop.raised() => None,
             };
             let Some(status) = exit.transpose()? else {

@@ -157,7 +157,7 @@ async fn metrics_page(State(pages): State<Pages>) -> impl IntoResponse {
 /// Serves the liveness probe. It ignores etcd and the storage backend, because restarting the agent
 /// would not fix them.
 async fn livez(State(pages): State<Pages>) -> (StatusCode, String) {
-    match pages.status.why_dead() {
+    match pages.status.liveness_failure() {
         None => (StatusCode::OK, "alive\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", escape(&reason))),
     }
@@ -183,7 +183,7 @@ async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
 /// Serves the readiness probe of the local etcd member, based on the last poll. It ignores the
 /// storage backend, because a storage outage must not take etcd out of service.
 async fn etcd_readyz(State(pages): State<Pages>) -> (StatusCode, &'static str) {
-    if pages.status.own_member_serves() {
+    if pages.status.is_local_member_serving() {
         (StatusCode::OK, "ready\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "the etcd member is unreachable or has no leader\n")

@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use etcdr_operations::Clock;
-use etcdr_operations::archive::Archived;
+use etcdr_operations::archive::ArchiveProgress;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Lineage, StoreWatch};
 use etcdr_schemas::config::{Config, Problem};
-use etcdr_schemas::pause::{SharedPause, holding};
+use etcdr_schemas::pause::{SharedPause, find_pause};
 use etcdr_schemas::{ClusterId, SnapshotId};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::Error;
 use crate::claims::AgentIdentity;
 use crate::command::Command;
-use crate::event::{Event, FailureCause, MemberSeen, cluster_of};
+use crate::event::{Event, FailureCause, ObservedMember, cluster_of};
 use crate::interlock::{self, LivenessTracker};
 use tasks::TaskSet;
 
@@ -47,12 +47,16 @@ mod trust;
 
 pub use drilling::DrillProgram;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Load, Start};
+
 /// The settings, callbacks and environment that [`run`] needs to start an agent.
-pub struct Start {
+pub struct AgentOptions {
     /// The initial settings.
     pub settings: Settings,
     /// Reloads the configuration.
-    pub load: Box<Load>,
+    pub load: Box<ConfigLoader>,
     /// The name of this agent.
     pub name: String,
     /// A random ID that distinguishes this process from other runs of the same agent.
@@ -74,7 +78,7 @@ pub struct Start {
 }
 
 /// A callback that reloads and validates the configuration.
-pub type Load = dyn Fn() -> Result<Settings, Vec<Problem>> + Send + Sync;
+pub type ConfigLoader = dyn Fn() -> Result<Settings, Vec<Problem>> + Send + Sync;
 
 /// The interval at which the configuration file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -99,13 +103,13 @@ struct SharedState {
     /// The cluster-wide pauses, as last read from the repository.
     cluster_pauses: Mutex<pauses::PauseCache>,
     /// The most recent status of each member.
-    members: channel::Sender<Vec<MemberSeen>>,
+    members: channel::Sender<Vec<ObservedMember>>,
     /// The member outages and quorum loss that have already been reported.
     reported_health: Mutex<monitor::ReportedHealth>,
     /// The etcd cluster ID, or `None` until a member has responded.
     cluster_id: Mutex<Option<ClusterId>>,
     /// The current position of the change archive.
-    archive_progress: channel::Sender<Option<Archived>>,
+    archive_progress: channel::Sender<Option<ArchiveProgress>>,
     /// The ID and etcd cluster ID of this agent's last snapshot, if that snapshot is healthy.
     last_saved: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
     /// The number of snapshots that this agent is currently taking.
@@ -158,7 +162,7 @@ impl SharedState {
     fn report_capture_failure(&self, schedule: Option<&str>, error: &Error, will_retry: bool) {
         let schedule = schedule.map(str::to_owned);
         let message = error.to_string();
-        let cause = FailureCause::of(error);
+        let cause = FailureCause::from_error(error);
         self.emit(&Event::CaptureFailed { schedule, error: message, cause, again: will_retry });
         if cause == FailureCause::Store {
             self.report_store_failure(error, true);
@@ -172,7 +176,7 @@ impl SharedState {
     }
 
     /// Updates the etcd cluster ID from the status of the members that responded.
-    fn update_cluster_id(&self, members: &[MemberSeen]) {
+    fn update_cluster_id(&self, members: &[ObservedMember]) {
         if let Some(cluster_id) = cluster_of(members) {
             self.set_cluster_id(cluster_id);
         }
@@ -199,7 +203,7 @@ impl SharedState {
     /// Returns the cluster-wide pause that applies to `schedule`, based on recently read state.
     fn cluster_pause(&self, schedule: &str) -> Option<SharedPause> {
         let cache = self.cluster_pauses.lock().ok()?;
-        holding(cache.pauses(Instant::now()), schedule).cloned()
+        find_pause(cache.pauses(Instant::now()), schedule).cloned()
     }
 }
 
@@ -210,7 +214,7 @@ impl SharedState {
 /// Fails only if the agent cannot work at all. Failures that may be transient are reported as
 /// events.
 pub async fn run(
-    start: Start,
+    start: AgentOptions,
     mut commands: mpsc::Receiver<Command>,
     mut stop: channel::Receiver<bool>,
 ) -> Result<(), Error> {
@@ -356,7 +360,7 @@ fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::R
 
 /// The callbacks and state for reloading the configuration.
 struct ConfigReloader {
-    load: Box<Load>,
+    load: Box<ConfigLoader>,
     configured: Box<dyn Fn(&Config) + Send + Sync>,
     /// The problems that made the last reload fail. Empty if that reload succeeded.
     last_problems: Vec<Problem>,

@@ -23,13 +23,13 @@ use crate::event::Event;
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::pages::{self, Pages};
-use crate::run::{self, DrillProgram, Load, Start};
-use crate::status::{About, AgentStatus, Limits};
+use crate::run::{self, AgentOptions, ConfigLoader, DrillProgram};
+use crate::status::{AgentInfo, AgentStatus, Limits};
 
 /// The process-level inputs and callbacks that the calling binary provides to the agent.
-pub struct Outside {
+pub struct AgentEnvironment {
     /// Reloads the configuration.
-    pub load: Box<Load>,
+    pub load: Box<ConfigLoader>,
     /// The name of this agent.
     pub name: String,
     /// A random string that identifies this run of the agent.
@@ -82,10 +82,14 @@ fn admin_client_address(listen: &str) -> Option<String> {
 /// # Errors
 /// Returns an error if the agent cannot start, most commonly because a listen address cannot be
 /// bound.
-pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Result<(), Error> {
-    let Outside { name, tool_version, clock, notify, .. } = outside;
+pub async fn serve(
+    settings: Settings,
+    outside: AgentEnvironment,
+    stop: &StopFlag,
+) -> Result<(), Error> {
+    let AgentEnvironment { name, tool_version, clock, notify, .. } = outside;
     let notify: Arc<dyn Fn(Notice) + Send + Sync> = Arc::from(notify);
-    let info = About {
+    let info = AgentInfo {
         name: name.clone(),
         cluster: settings.config.cluster.clone(),
         repository: settings.location().ok().map(|location| location.to_string()),
@@ -93,11 +97,11 @@ pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Res
         version: tool_version.clone(),
         started_at: clock(),
     };
-    let status = Arc::new(AgentStatus::new(info, Limits::of(&settings.config)));
+    let status = Arc::new(AgentStatus::new(info, Limits::from_config(&settings.config)));
     let metrics = Arc::new(Metrics::new());
 
     let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
-    let stopping = stop.wind_up(settings.config.agent.grace.0 + STOP_MARGIN);
+    let stopping = stop.request_grace_period(settings.config.agent.grace.0 + STOP_MARGIN);
     spawn_reload_on_sighup(stop, commands.clone());
     notify(Notice::Ready);
     if let Some(timeout) = outside.watchdog {
@@ -116,7 +120,7 @@ pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Res
 
     let status_for_liveness = Arc::clone(&status);
     let status_for_limits = Arc::clone(&status);
-    let start = Start {
+    let start = AgentOptions {
         settings,
         load: outside.load,
         name,
@@ -126,8 +130,10 @@ pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Res
         clock,
         random: outside.random,
         drill: outside.drill,
-        turned: Arc::new(move || status_for_liveness.tick()),
-        configured: Box::new(move |config| status_for_limits.set_limits(Limits::of(config))),
+        turned: Arc::new(move || status_for_liveness.mark_alive()),
+        configured: Box::new(move |config| {
+            status_for_limits.set_limits(Limits::from_config(config));
+        }),
     };
     let result = run::run(start, command_receiver, stopping).await;
 
@@ -147,7 +153,7 @@ fn event_observer(
 ) -> Arc<dyn Fn(&Event) + Send + Sync> {
     let log = Log::default();
     Arc::new(move |event| {
-        log.line(event);
+        log.record(event);
         metrics.apply(event);
         status.apply(event, clock());
     })
@@ -290,7 +296,7 @@ impl RepositoryAccess for ConfiguredRepository {
                 grace: config.prune.grace,
                 changes: config.stream.keep,
             };
-            let memory = Memory::of(&self.settings);
+            let memory = Memory::from_settings(&self.settings);
             let plan = prune::run(&repository, &config.cluster, rules, &memory, now, Mode::DryRun);
             let report = plan.await.map_err(box_error)?;
             Ok(serde_json::to_string(&report.report()).unwrap_or_default())

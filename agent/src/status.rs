@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::drill_reports::KeptDrills;
+use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{DrillStatus, DrillVerdict, StatusReport, StatusWarning};
@@ -28,9 +28,13 @@ mod state;
 pub use health::health;
 pub(crate) use health::summarize_data_loss;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::About;
+
 /// The properties of an agent that are fixed at startup.
 #[derive(Debug, Clone)]
-pub struct About {
+pub struct AgentInfo {
     /// The name of the agent.
     pub name: String,
     /// The name of the cluster that the agent backs up.
@@ -66,7 +70,7 @@ pub struct Limits {
 impl Limits {
     /// Derives the thresholds from a configuration.
     #[must_use]
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         // Two polling intervals of the member monitor, plus a margin.
         let member_timeout = config.maintenance.every.0 * 2 + Duration::from_secs(10);
         Self {
@@ -94,7 +98,7 @@ const LOOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The live status of an agent, shared between tasks through an `Arc`.
 #[derive(Debug)]
 pub struct AgentStatus {
-    info: About,
+    info: AgentInfo,
     state: Mutex<ObservedState>,
     /// The time at which the main loop was last active. Monotonic, because wall time can jump.
     last_activity: Mutex<Instant>,
@@ -105,7 +109,7 @@ pub struct AgentStatus {
 impl AgentStatus {
     /// Creates the status of an agent that has not emitted any events yet.
     #[must_use]
-    pub fn new(info: About, limits: Limits) -> Self {
+    pub fn new(info: AgentInfo, limits: Limits) -> Self {
         Self {
             info,
             state: Mutex::new(ObservedState::new(limits)),
@@ -116,7 +120,7 @@ impl AgentStatus {
 
     /// Updates the status with an event. Every event also counts as activity of the main loop.
     pub fn apply(&self, event: &Event, now: DateTime<Utc>) {
-        self.tick();
+        self.mark_alive();
         if let Event::TaskFailed { task, .. } = event {
             self.record_panic(task, Instant::now());
         }
@@ -129,7 +133,7 @@ impl AgentStatus {
     }
 
     /// Records that the main loop is still running.
-    pub fn tick(&self) {
+    pub fn mark_alive(&self) {
         *self.last_activity.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
@@ -137,12 +141,12 @@ impl AgentStatus {
     /// panicking.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.why_dead().is_none()
+        self.liveness_failure().is_none()
     }
 
     /// Returns `true` if the local member responded to the last poll and reported a leader.
     #[must_use]
-    pub fn own_member_serves(&self) -> bool {
+    pub fn is_local_member_serving(&self) -> bool {
         let state = self.state();
         let local = state.members.iter().find(|member| member.own);
         local.is_some_and(|member| member.state.as_ref().is_ok_and(|state| state.knows_leader))
@@ -150,7 +154,7 @@ impl AgentStatus {
 
     /// Returns the reason why the agent must be restarted, or `None` if it is alive.
     #[must_use]
-    pub fn why_dead(&self) -> Option<String> {
+    pub fn liveness_failure(&self) -> Option<String> {
         self.liveness_failure_at(Instant::now())
     }
 
@@ -185,7 +189,7 @@ impl AgentStatus {
 
     /// Returns the report of the last drill and the history of earlier drills.
     #[must_use]
-    pub fn drills(&self) -> Arc<KeptDrills> {
+    pub fn drills(&self) -> Arc<StoredDrills> {
         Arc::clone(&self.state().drills)
     }
 
@@ -215,7 +219,11 @@ fn drill_status(state: &ObservedState, now: DateTime<Utc>) -> Option<DrillStatus
 }
 
 /// Returns only the most severe drill warning, because the milder ones are consequences of it.
-fn drill_warning(agent: &About, drills: &DrillStatus, now: DateTime<Utc>) -> Option<StatusWarning> {
+fn drill_warning(
+    agent: &AgentInfo,
+    drills: &DrillStatus,
+    now: DateTime<Utc>,
+) -> Option<StatusWarning> {
     let verdict = drills.last.as_ref().map(|last| last.verdict);
     let kind = match verdict {
         Some(DrillVerdict::BackupBad) => &BACKUP_BAD,
@@ -246,7 +254,7 @@ mod tests {
 
     #[test]
     fn liveness_fails_after_the_main_loop_hangs_for_a_minute() {
-        let info = About {
+        let info = AgentInfo {
             name: "a".into(),
             cluster: ClusterName::default(),
             repository: None,
@@ -269,13 +277,13 @@ mod tests {
         assert_eq!(status.liveness_failure_at(now + Duration::from_secs(59)), None);
         assert!(status.liveness_failure_at(now + Duration::from_secs(61)).is_some());
 
-        status.tick();
+        status.mark_alive();
         assert!(status.is_alive());
     }
 
     #[test]
     fn liveness_fails_while_a_task_panics_repeatedly() {
-        let info = About {
+        let info = AgentInfo {
             name: "a".into(),
             cluster: ClusterName::default(),
             repository: None,
@@ -283,7 +291,7 @@ mod tests {
             version: "1".into(),
             started_at: DateTime::UNIX_EPOCH,
         };
-        let status = AgentStatus::new(info, Limits::of(&Config::default()));
+        let status = AgentStatus::new(info, Limits::from_config(&Config::default()));
         let failed = |task: &str| Event::TaskFailed { task: task.into(), error: "x".into() };
         let now = DateTime::UNIX_EPOCH;
 
@@ -296,10 +304,10 @@ mod tests {
         );
 
         status.apply(&failed("hourly"), now);
-        let reason = status.why_dead().expect("three times is not chance");
+        let reason = status.liveness_failure().expect("three times is not chance");
         assert!(reason.contains("hourly"), "{reason}");
 
-        status.tick();
+        status.mark_alive();
         let later = Instant::now() + Duration::from_secs(901);
         *status.last_activity.lock().unwrap() = later;
         assert_eq!(status.liveness_failure_at(later), None, "it has run since");

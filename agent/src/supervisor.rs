@@ -16,21 +16,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use etcdr_node::{EtcdBinary, Holder, LastingMember, LastingStart, MemberStarter};
+use etcdr_node::{DataDirHolder, DetachedMember, DetachedMemberSpec, EtcdBinary, MemberStarter};
 use etcdr_operations::Clock;
 use etcdr_operations::member::{
-    Condition, EtcdSettings, Examination, Formation, MemberRecord, NodeFolder, Order,
+    Condition, EtcdSettings, Examination, MemberRecord, NodeFolder, Order, StartMode,
 };
 use etcdr_operations::settings::Settings;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::{OnDataLoss, OnSupervisorDeath, Validation};
-use etcdr_schemas::diagnose::carry;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::report::{Finding, NodeStatus};
 use etcdr_schemas::{ClusterId, Message, NodePhase, Progress, Subcommand, message};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
+
+#[doc(hidden)]
+pub use crate::deprecated::Wanted;
 
 mod monitoring;
 mod recover;
@@ -76,7 +79,7 @@ pub struct Supervisor {
 
 /// The desired state of a supervisor, which the caller can change while the supervisor runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum DesiredState {
     /// Keep the member running.
     Member,
     /// Stop the member, and then exit.
@@ -90,9 +93,9 @@ enum NextAction {
     /// Check the data directory.
     Check,
     /// Start etcd.
-    Start(Formation),
+    Start(StartMode),
     /// Monitor the running member.
-    Monitor(Box<LastingMember>),
+    Monitor(Box<DetachedMember>),
     /// Apply `node.on_data_loss`, because the data is lost or corrupt for the given reason.
     HandleDataLoss(String),
     /// Rejoin the cluster as a new member.
@@ -149,9 +152,9 @@ impl FailureStreak {
 }
 
 impl Supervisor {
-    /// Supervises the member until `wanted` changes from [`Wanted::Member`]. Returns `true` if a
-    /// member was handed over and the calling thread is its parent.
-    pub async fn run(self, mut wanted: watch::Receiver<Wanted>) -> bool {
+    /// Supervises the member until `wanted` changes from [`DesiredState::Member`]. Returns `true`
+    /// if a member was handed over and the calling thread is its parent.
+    pub async fn run(self, mut wanted: watch::Receiver<DesiredState>) -> bool {
         let state_dir = NodeFolder::new(&self.settings.config.node.state_dir);
         let mut supervisor_loop = SupervisorLoop {
             supervisor: self,
@@ -172,7 +175,7 @@ impl Supervisor {
                 tokio::pin!(work);
                 loop {
                     tokio::select! {
-                        _ = wanted.wait_for(|wanted| *wanted != Wanted::Member) => break None,
+                        _ = wanted.wait_for(|wanted| *wanted != DesiredState::Member) => break None,
                         next = &mut work => break Some(next),
                         _ = heartbeat.tick() => alive(),
                     }
@@ -181,7 +184,9 @@ impl Supervisor {
 
             match next_action {
                 Some(next) => action = next,
-                None if *wanted.borrow() == Wanted::HandOver => return supervisor_loop.is_parent,
+                None if *wanted.borrow() == DesiredState::HandOver => {
+                    return supervisor_loop.is_parent;
+                }
                 None => {
                     supervisor_loop.stop_member().await;
                     return false;
@@ -234,7 +239,7 @@ impl SupervisorLoop {
         self.failures = None;
         match order {
             Order::Retry => NextAction::Check,
-            Order::Adopt => match self.state_dir.forget() {
+            Order::Adopt => match self.state_dir.remove_record() {
                 Ok(()) => NextAction::Check,
                 Err(error) => self.retry_soon(
                     &error.to_string(),
@@ -335,7 +340,7 @@ fn create_data_dir(dir: &Path) -> io::Result<()> {
 }
 
 impl SupervisorLoop {
-    async fn start(&mut self, formation: &Formation) -> NextAction {
+    async fn start(&mut self, formation: &StartMode) -> NextAction {
         if let Err(error) = self.prepare_start(formation) {
             return self.retry_soon(
                 &error.to_string(),
@@ -355,14 +360,14 @@ impl SupervisorLoop {
         }
 
         let node = &self.supervisor.settings.config.node;
-        let start = LastingStart {
+        let start = DetachedMemberSpec {
             etcd: self.supervisor.binary.path(),
             args: &command_line.args,
             data_dir: self.supervisor.etcd.data_dir(),
             environment: &self.supervisor.environment,
             stops_with_us: node.on_supervisor_death == OnSupervisorDeath::Stop,
         };
-        match LastingMember::start(&self.supervisor.starter, &start) {
+        match DetachedMember::start(&self.supervisor.starter, &start) {
             Ok(member) => {
                 self.is_parent = true;
                 NextAction::Monitor(Box::new(member))
@@ -376,9 +381,9 @@ impl SupervisorLoop {
 
     /// Creates the data directory if the member has no data, and clears the clean shutdown flag. If
     /// etcd then exits uncleanly, its data gets a full check before the next start.
-    fn prepare_start(&self, formation: &Formation) -> io::Result<()> {
+    fn prepare_start(&self, formation: &StartMode) -> io::Result<()> {
         let data_dir = self.supervisor.etcd.data_dir();
-        if *formation != Formation::Continued {
+        if *formation != StartMode::Continued {
             create_data_dir(data_dir)?;
         }
         match self.state_dir.record()? {
@@ -392,8 +397,8 @@ impl SupervisorLoop {
 
     /// Stops the member because the supervisor is shutting down.
     async fn stop_member(mut self) {
-        let holder = Holder::of(self.supervisor.etcd.data_dir());
-        let Ok(Holder::Member(mut member)) = holder else {
+        let holder = DataDirHolder::find(self.supervisor.etcd.data_dir());
+        let Ok(DataDirHolder::Member(mut member)) = holder else {
             return self.report_status(NodePhase::Stopping, "etcd is not running", "", None);
         };
 
@@ -447,13 +452,13 @@ impl SupervisorLoop {
         self.data_warning = None;
 
         let data_dir = self.supervisor.etcd.data_dir().to_owned();
-        match Holder::of(&data_dir) {
-            Ok(Holder::Member(member)) => {
+        match DataDirHolder::find(&data_dir) {
+            Ok(DataDirHolder::Member(member)) => {
                 self.is_parent = false;
                 return NextAction::Monitor(member);
             }
-            Ok(Holder::Nobody) => {}
-            Ok(Holder::Unseen) => {
+            Ok(DataDirHolder::Nobody) => {}
+            Ok(DataDirHolder::Unseen) => {
                 let reason = format!(
                     "{} is in use by a process that is not visible to the supervisor",
                     data_dir.display()
@@ -496,7 +501,7 @@ impl SupervisorLoop {
                         "data directory check found a problem; starting etcd anyway"
                     );
                 }
-                NextAction::Start(Formation::Continued)
+                NextAction::Start(StartMode::Continued)
             }
             Condition::Foreign { member, cluster, why: reason } => {
                 match self.resume_recovery(member, cluster).await {
@@ -556,7 +561,7 @@ impl SupervisorLoop {
     /// new cluster, unless the repository has snapshots that should be restored instead.
     async fn plan_first_start(&self) -> NextAction {
         if self.supervisor.bootstrap_empty {
-            return NextAction::Start(Formation::New);
+            return NextAction::Start(StartMode::New);
         }
 
         let settings = &self.supervisor.settings;
@@ -565,7 +570,7 @@ impl SupervisorLoop {
             Ok::<_, Error>(repository.list(&settings.config.cluster).await?.ids.len())
         };
         match snapshot_count.await {
-            Ok(0) => NextAction::Start(Formation::New),
+            Ok(0) => NextAction::Start(StartMode::New),
             Ok(count) => NextAction::AwaitOperator {
                 reason: format!(
                     "this member has no data, but the repository has snapshots of cluster {} \
@@ -616,7 +621,7 @@ impl Progress for CheckCancellation {
 
     fn go_on(&self) -> io::Result<()> {
         if self.0.load(Ordering::Relaxed) {
-            Err(carry(etcdr_operations::stop::Interrupted))
+            Err(wrap_in_io_error(etcdr_operations::stop::Interrupted))
         } else {
             Ok(())
         }

@@ -17,7 +17,7 @@ const BECOME_MEMBER_ARG: &str = "become-member";
 
 /// Returns the launcher for child processes that exit with this process. `/proc/self/exe` refers to
 /// the running binary even after an upgrade has replaced its file.
-pub(crate) fn starter() -> ChildStarter {
+pub(crate) fn child_starter() -> ChildStarter {
     ChildStarter::new("/proc/self/exe", BECOME_CHILD_ARG)
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn member_starter() -> MemberStarter {
 ///
 /// Returns `None` for an ordinary command line, and a failure code if the program cannot be
 /// executed.
-pub(crate) fn intercept() -> Option<ExitCode> {
+pub(crate) fn exec_if_requested() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let first_arg = args.next()?;
     let error = match first_arg.to_str()? {
@@ -39,6 +39,6 @@ pub(crate) fn intercept() -> Option<ExitCode> {
         _ => return None,
     };
 
-    output::say(format!("cannot start the child process: {error}"));
+    output::print_stderr(format!("cannot start the child process: {error}"));
     Some(ExitCode::FAILURE)
 }

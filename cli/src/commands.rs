@@ -38,12 +38,12 @@ use etcdr_schemas::ExitCode;
 
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::help::Detail;
+use crate::help::HelpDetail;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, environment, help as shape, times};
 
-pub(crate) use suggestions::suggest;
+pub(crate) use suggestions::suggest_command;
 
 const EXIT_CODES: &str = "Exit codes:
     0  Success
@@ -126,22 +126,22 @@ const REPOSITORY_ARG_IDS: [&str; 5] =
 ///
 /// Repository flags are hidden for commands that do not use them, and empty environment variables
 /// are ignored.
-pub(crate) fn grammar(detail: Detail) -> clap::Command {
-    let mut grammar = environment::without_empty_variables(times::everywhere(Cli::command()));
+pub(crate) fn build_grammar(detail: HelpDetail) -> clap::Command {
+    let mut grammar = environment::ignore_empty_variables(times::install_parsers(Cli::command()));
     grammar.build();
 
-    let mut grammar = shape::shaped(grammar, detail);
+    let mut grammar = shape::apply_help_layout(grammar, detail);
     for name in COMMANDS_WITHOUT_REPOSITORY {
         grammar = grammar.mut_subcommand(name, hide_repository_flags);
     }
 
-    shape::front(grammar, false)
+    shape::with_top_level_help(grammar, false)
 }
 
 /// Parses the arguments of this process. Command lines written for etcd's own tools are also
 /// accepted.
-pub(crate) fn typed(detail: Detail) -> Result<ArgMatches, clap::Error> {
-    let grammar = grammar(detail);
+pub(crate) fn parse_arguments(detail: HelpDetail) -> Result<ArgMatches, clap::Error> {
+    let grammar = build_grammar(detail);
     let args = etcdctl_compat::translate(&grammar, std::env::args_os().collect());
     grammar.try_get_matches_from(args)
 }
@@ -172,19 +172,19 @@ impl Command {
     }
 
     /// Adds the command-specific flags that override settings in the configuration file.
-    fn layer(&self, overrides: &mut Layers) {
+    fn add_overrides(&self, overrides: &mut Overrides) {
         match self {
-            Self::Snapshot(command) => command.layer(overrides),
-            Self::Init(args) => args.layer(overrides),
-            Self::Audit(args) => args.layer(overrides),
-            Self::Drill(args) => args.layer(overrides),
-            Self::Undelete(args) => args.layer(overrides),
-            Self::Recover(_) => recover::Args::layer(overrides),
-            Self::Prune(args) => args.layer(overrides),
-            Self::Copy(args) => args.layer(overrides),
-            Self::Repository(command) => command.layer(overrides),
-            Self::Key(command) => command.layer(overrides),
-            Self::Stream(command) => command.layer(overrides),
+            Self::Snapshot(command) => command.add_overrides(overrides),
+            Self::Init(args) => args.add_overrides(overrides),
+            Self::Audit(args) => args.add_overrides(overrides),
+            Self::Drill(args) => args.add_overrides(overrides),
+            Self::Undelete(args) => args.add_overrides(overrides),
+            Self::Recover(_) => recover::Args::add_overrides(overrides),
+            Self::Prune(args) => args.add_overrides(overrides),
+            Self::Copy(args) => args.add_overrides(overrides),
+            Self::Repository(command) => command.add_overrides(overrides),
+            Self::Key(command) => command.add_overrides(overrides),
+            Self::Stream(command) => command.add_overrides(overrides),
             _ => {}
         }
     }
@@ -193,11 +193,11 @@ impl Command {
 impl Cli {
     /// Returns the nice value for this process, from 0 (normal priority) to 19 (lowest). Commands
     /// that take snapshots use the configured value, so that they yield the CPU to etcd.
-    pub(crate) fn nice(&self) -> u8 {
+    pub(crate) fn nice_value(&self) -> u8 {
         let takes_snapshots = match &self.command {
-            Command::Agent(args) => args.runs(),
-            Command::Node(args) => args.runs(),
-            Command::Snapshot(snapshot::Command::Save(args)) => args.captures(),
+            Command::Agent(args) => args.is_daemon(),
+            Command::Node(args) => args.is_daemon(),
+            Command::Snapshot(snapshot::Command::Save(args)) => args.takes_snapshot_locally(),
             Command::Stream(stream::Command::Run(_)) => true,
             _ => false,
         };
@@ -208,7 +208,7 @@ impl Cli {
     ///
     /// A save reads a single stream, and with a second worker each chunk could wake the other
     /// thread. CPU-bound work runs on separate threads.
-    pub(crate) const fn network_threads(&self) -> Option<usize> {
+    pub(crate) const fn worker_threads(&self) -> Option<usize> {
         match &self.command {
             Command::Snapshot(snapshot::Command::Save(_)) => Some(1),
             _ => None,
@@ -216,35 +216,35 @@ impl Cli {
     }
 
     /// Returns `true` if the command initializes logging itself, based on its configuration.
-    pub(crate) fn logs_itself(&self) -> bool {
+    pub(crate) fn has_own_logging(&self) -> bool {
         match &self.command {
-            Command::Agent(args) => args.runs(),
-            Command::Node(args) => args.runs(),
+            Command::Agent(args) => args.is_daemon(),
+            Command::Node(args) => args.is_daemon(),
             Command::Stream(stream::Command::Run(_)) => true,
             _ => false,
         }
     }
 
     /// Rejects flags that the command would ignore, because the user expects them to take effect.
-    pub(crate) fn refuse_ignored(&self, matches: &ArgMatches) -> Result<(), CliError> {
+    pub(crate) fn reject_ignored_flags(&self, matches: &ArgMatches) -> Result<(), CliError> {
         match &self.command {
-            Command::Agent(args) if args.runs() => agent::refuse_ignored(matches),
-            Command::Node(args) if args.runs() => agent::refuse_ignored(matches),
-            Command::Init(args) => args.refuse_contradiction(matches),
-            Command::Snapshot(snapshot::Command::Save(args)) => args.refuse_ignored(matches),
+            Command::Agent(args) if args.is_daemon() => agent::reject_ignored_flags(matches),
+            Command::Node(args) if args.is_daemon() => agent::reject_ignored_flags(matches),
+            Command::Init(args) => args.reject_conflicting_flags(matches),
+            Command::Snapshot(snapshot::Command::Save(args)) => args.reject_ignored_flags(matches),
             _ => Ok(()),
         }
     }
 
     /// Resolves the command's settings and stores them in `self.global`.
-    pub(crate) fn settle(&mut self) -> Result<(), CliError> {
+    pub(crate) fn resolve_settings(&mut self) -> Result<(), CliError> {
         match &self.command {
-            Command::Agent(args) if args.runs() => agent::settle(&mut self.global),
-            Command::Node(args) if args.runs() => agent::settle(&mut self.global),
+            Command::Agent(args) if args.is_daemon() => agent::load_settings(&mut self.global),
+            Command::Node(args) if args.is_daemon() => agent::load_settings(&mut self.global),
             command if command.needs_settings() => {
-                let mut overrides = Layers::default();
-                command.layer(&mut overrides);
-                self.global.settle(overrides)
+                let mut overrides = Overrides::default();
+                command.add_overrides(&mut overrides);
+                self.global.resolve_settings(overrides)
             }
             _ => Ok(()),
         }
@@ -290,7 +290,7 @@ mod tests {
     use clap::CommandFactory as _;
     use etcdr_schemas::config::Config;
 
-    use super::{Cli, Detail, grammar};
+    use super::{Cli, HelpDetail, build_grammar};
 
     /// Splits an example into arguments as a shell would. Only double quotes are supported.
     fn split_arguments(example: &str) -> Vec<String> {
@@ -335,10 +335,11 @@ mod tests {
                 let words = ["etcdr"].into_iter().chain(words).chain([flag, "x"]);
                 // Some commands cannot be parsed without their arguments.
                 let Ok(matches) = Cli::command().try_get_matches_from(words) else { continue };
-                let result = Cli::from_arg_matches(&matches).unwrap().refuse_ignored(&matches);
+                let result =
+                    Cli::from_arg_matches(&matches).unwrap().reject_ignored_flags(&matches);
                 assert_eq!(
                     result.is_err(),
-                    crate::agent_flags::rejects(&command, flag),
+                    crate::agent_flags::is_rejected_by(&command, flag),
                     "{command} {flag}"
                 );
                 checked.push(suggested.code());
@@ -363,7 +364,7 @@ mod tests {
         for example in examples {
             let command_line = example.split(" > ").next().unwrap();
             if let Err(error) =
-                grammar(Detail::Short).try_get_matches_from(split_arguments(command_line))
+                build_grammar(HelpDetail::Short).try_get_matches_from(split_arguments(command_line))
             {
                 panic!("{example}\n{error}");
             }
@@ -414,7 +415,7 @@ mod tests {
         const COLUMNS: usize = 80;
         const MAX_LINES: usize = 48;
 
-        for command in with_descendants(&grammar(Detail::Short)) {
+        for command in with_descendants(&build_grammar(HelpDetail::Short)) {
             let help = command.term_width(COLUMNS).render_help().to_string();
             let rows = help.lines().map(|line| line.chars().count().div_ceil(COLUMNS).max(1));
             assert!(rows.sum::<usize>() <= MAX_LINES, "{help}");
@@ -423,7 +424,7 @@ mod tests {
 
     #[test]
     fn long_help_lists_all_flags() {
-        for mut command in with_descendants(&grammar(Detail::Full)) {
+        for mut command in with_descendants(&build_grammar(HelpDetail::Full)) {
             let help = command.render_help().to_string();
             let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
             for name in flags.filter_map(clap::Arg::get_long) {

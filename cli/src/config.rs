@@ -7,13 +7,13 @@ use clap::parser::ValueSource;
 use etcdr_agent::configuration;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Identities, StoreWatch};
-use etcdr_schemas::config::{self, Config, Problem, Refused, Runner};
+use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
 use etcdr_schemas::{ExitCode, Subcommand, message, secrets};
 
 use crate::document::{Document, DocumentError};
 use crate::exit::CliError;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, output};
 
 /// The name of the configuration file in the default locations.
@@ -24,7 +24,7 @@ const CONFIG_FILE_NAME: &str = "etcdr.yaml";
 /// A file next to the binary takes precedence over the host-wide file, because it was installed
 /// together with that binary.
 fn default_paths() -> impl Iterator<Item = PathBuf> {
-    let directories = [Some(PathBuf::new()), context::program_folder(), Some("/etc/etcdr".into())];
+    let directories = [Some(PathBuf::new()), context::binary_dir(), Some("/etc/etcdr".into())];
     directories.into_iter().flatten().map(|directory| directory.join(CONFIG_FILE_NAME))
 }
 
@@ -37,21 +37,22 @@ impl Global {
 
     /// Resolves the settings of a command. Flags and environment variables override the
     /// configuration file, if there is one, and the file overrides the defaults.
-    pub(crate) fn settle(&mut self, mut overrides: Layers) -> Result<(), CliError> {
-        self.layer(&mut overrides);
+    pub(crate) fn resolve_settings(&mut self, mut overrides: Overrides) -> Result<(), CliError> {
+        self.add_overrides(&mut overrides);
 
         let path = self.config_path();
         let mut document = match &path {
-            Some(path) => {
-                read_config_document(path).map_err(|problems| invalid(path, &problems))?
-            }
+            Some(path) => read_config_document(path)
+                .map_err(|problems| invalid_config_error(path, &problems))?,
             None => Document::default(),
         };
 
         let config = config::resolve(document.value.take(), &overrides.values, Runner::Command);
         let mut config = config.map_err(|error| match (error, &path) {
-            (Refused::File(problems), Some(path)) => invalid(path, &document.located(problems)),
-            (Refused::File(problems) | Refused::Typed(problems), _) => {
+            (ResolveConfigError::File(problems), Some(path)) => {
+                invalid_config_error(path, &document.add_line_numbers(problems))
+            }
+            (ResolveConfigError::File(problems) | ResolveConfigError::Typed(problems), _) => {
                 invalid_flag_error(&problems)
             }
         })?;
@@ -59,14 +60,17 @@ impl Global {
         self.cluster = config.cluster.clone();
 
         let variables = context::store_variables();
-        let watch =
-            if self.quiet { StoreWatch::default() } else { StoreWatch::new(output::store_waits) };
-        let user_state = context::user_state();
+        let watch = if self.quiet {
+            StoreWatch::default()
+        } else {
+            StoreWatch::new(output::report_storage_wait)
+        };
+        let user_state = context::user_state_dir();
 
         *self.settings = Settings {
             config,
             variables,
-            typed: overrides.only,
+            typed: overrides.cli_only,
             watch,
             user_state,
             ..Settings::default()
@@ -77,24 +81,26 @@ impl Global {
 
 /// Loads an agent's configuration from the file alone, without overrides. On failure, returns all
 /// problems at once.
-pub(crate) fn of_agent(path: &Path) -> Result<Config, Vec<Problem>> {
+pub(crate) fn load_agent_config(path: &Path) -> Result<Config, Vec<Problem>> {
     resolve_agent_config(&mut read_config_document(path)?)
 }
 
-/// Loads an agent's configuration like [`of_agent`], then checks it and builds the agent's
+/// Loads an agent's configuration like [`load_agent_config`], then checks it and builds the agent's
 /// settings.
-pub(crate) fn settings_of_agent(path: &Path) -> Result<Settings, Vec<Problem>> {
+pub(crate) fn load_agent_settings(path: &Path) -> Result<Settings, Vec<Problem>> {
     let mut document = read_config_document(path)?;
     let config = resolve_agent_config(&mut document)?;
     configuration::check(config, context::store_variables())
-        .map_err(|problems| document.located(problems))
+        .map_err(|problems| document.add_line_numbers(problems))
 }
 
 /// Resolves an agent's configuration from `document`, whose value is consumed.
 fn resolve_agent_config(document: &mut Document) -> Result<Config, Vec<Problem>> {
     let config = config::resolve(document.value.take(), &[], Runner::Agent);
     let mut config = config.map_err(|error| match error {
-        Refused::File(problems) | Refused::Typed(problems) => document.located(problems),
+        ResolveConfigError::File(problems) | ResolveConfigError::Typed(problems) => {
+            document.add_line_numbers(problems)
+        }
     })?;
     redact_misplaced_secrets(&mut config);
     Ok(config)
@@ -102,7 +108,7 @@ fn resolve_agent_config(document: &mut Document) -> Result<Config, Vec<Problem>>
 
 /// Rejects a decryption key that was passed directly to `--identity`, because every user on this
 /// host can see command-line arguments.
-pub(crate) fn refuse_identity(matches: &ArgMatches) -> Result<(), CliError> {
+pub(crate) fn reject_inline_identity(matches: &ArgMatches) -> Result<(), CliError> {
     let mut matches = matches;
     while let Some((_, subcommand_matches)) = matches.subcommand() {
         matches = subcommand_matches;
@@ -110,7 +116,9 @@ pub(crate) fn refuse_identity(matches: &ArgMatches) -> Result<(), CliError> {
 
     let is_on_command_line = matches.value_source("identity") == Some(ValueSource::CommandLine);
     let values = matches.get_raw("identity").into_iter().flatten();
-    if is_on_command_line && values.filter_map(|value| value.to_str()).any(Identities::is_one) {
+    if is_on_command_line
+        && values.filter_map(|value| value.to_str()).any(Identities::is_inline_key)
+    {
         return Err(CliError::usage(
             "--identity expects a file path, but was given the decryption key itself; command-line \
              arguments are visible to all users of this host",
@@ -144,7 +152,7 @@ fn redact_misplaced_secrets(config: &mut Config) {
     files.extend(replica_files.map(|file| ("repositories[].credentials_file", file)));
 
     let files = files.into_iter().filter_map(|(setting, file)| Some((setting, file.as_mut()?)));
-    let identities = restore.identities.iter_mut().filter(|text| !Identities::is_one(text));
+    let identities = restore.identities.iter_mut().filter(|text| !Identities::is_inline_key(text));
     let identities = identities.map(|file| ("restore.identities (--identity)", file));
 
     for (setting, file) in files.chain(identities) {
@@ -176,7 +184,7 @@ fn looks_like_file_path(text: &str) -> bool {
 }
 
 /// Reads the etcd configuration file that etcdr's own configuration refers to.
-pub(crate) fn document_of(path: &Path) -> Result<serde_json::Value, Vec<Problem>> {
+pub(crate) fn read_etcd_config(path: &Path) -> Result<serde_json::Value, Vec<Problem>> {
     let to_problems =
         |error: DocumentError| vec![Problem::new(path.display().to_string(), error.to_string())];
     Document::read(path).map(|document| document.value).map_err(to_problems)
@@ -187,7 +195,7 @@ fn read_config_document(path: &Path) -> Result<Document, Vec<Problem>> {
     let to_problems = |error: DocumentError| vec![Problem::new("", error.to_string())];
     let mut document = Document::read(path).map_err(to_problems)?;
     let value = document.value.take();
-    document.value = config::understood(value, &|path| document.text(path));
+    document.value = config::normalize_values(value, &|path| document.original_text(path));
     Ok(document)
 }
 
@@ -198,7 +206,7 @@ fn invalid_flag_error(problems: &[Problem]) -> CliError {
 }
 
 /// Creates the error for a missing configuration file.
-pub(crate) fn missing() -> CliError {
+pub(crate) fn not_found_error() -> CliError {
     CliError {
         what: "no configuration file found".into(),
         safe: "Nothing was changed.".into(),
@@ -212,7 +220,7 @@ pub(crate) fn missing() -> CliError {
 }
 
 /// Creates the error for a configuration file that has `problems`.
-pub(crate) fn invalid(path: &Path, problems: &[Problem]) -> CliError {
+pub(crate) fn invalid_config_error(path: &Path, problems: &[Problem]) -> CliError {
     let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     CliError {
         what: format!("invalid configuration in {}: {}", path.display(), lines.join("; ")),

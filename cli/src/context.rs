@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::alias;
-use etcdr_operations::write_condition::By;
+use etcdr_operations::write_condition::ProbeWriter;
 use etcdr_repository::{Identities, Location, Repository};
 use etcdr_schemas::repository::RepositoryInfo;
 
@@ -27,7 +27,7 @@ pub(crate) fn now() -> DateTime<Utc> {
 }
 
 /// Returns `N` random bytes from the operating system.
-pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
         .map_err(Failure::other)
@@ -37,18 +37,18 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
 
 /// Returns a random string of `2 * N` hex digits.
 pub(crate) fn random_hex<const N: usize>() -> Result<String> {
-    Ok(random::<N>()?.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(random_bytes::<N>()?.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Makes `path` absolute without resolving symbolic links, so that a printed command works in any
 /// directory.
-pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
+pub(crate) fn absolute_path(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path)
         .with_context(|| format!("cannot determine the absolute path of {}", path.display()))
 }
 
 /// Runs `work` on tokio's blocking thread pool and returns its result.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
@@ -59,8 +59,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 impl Global {
     /// Returns the location of the repository, or a usage error if no repository is specified.
-    pub(crate) fn location(&self) -> Result<Location> {
-        if !self.names_repository() {
+    pub(crate) fn repository_location(&self) -> Result<Location> {
+        if !self.has_repository() {
             return Err(CliError::usage(
                 "no repository specified",
                 "Pass --repository URL, set ETCDR_REPOSITORY, or set `repository.url` in the \
@@ -73,21 +73,21 @@ impl Global {
 
     /// Returns `true` if a flag, an environment variable or the configuration file specifies a
     /// repository.
-    pub(crate) fn names_repository(&self) -> bool {
+    pub(crate) fn has_repository(&self) -> bool {
         !self.settings.config.repository.url.is_empty()
     }
 
     /// Opens the repository. If a public key is configured, snapshot manifests without a valid
     /// signature are rejected.
-    pub(crate) async fn open(&self) -> Result<Repository> {
-        self.location()?;
+    pub(crate) async fn open_repository(&self) -> Result<Repository> {
+        self.repository_location()?;
         Ok(self.settings.open().await?)
     }
 
     /// Opens the repository that stores drill and audit reports.
     pub(crate) async fn open_reports(&self) -> Result<Repository> {
-        if !self.names_repository() {
-            self.location()?;
+        if !self.has_repository() {
+            self.repository_location()?;
         }
         Ok(self.settings.open_reports().await?)
     }
@@ -95,43 +95,43 @@ impl Global {
     /// Opens the repository for a command that deletes objects or changes keys. Rejects a secondary
     /// repository that is an alias of another configured repository.
     pub(crate) async fn open_distinct(&self) -> Result<Repository> {
-        self.location()?;
+        self.repository_location()?;
         let instance = random_hex::<8>()?;
-        Ok(alias::open_distinct(&self.settings, by(&instance), now()).await?)
+        Ok(alias::open_distinct(&self.settings, probe_writer(&instance), now()).await?)
     }
 
     /// Loads the decryption keys from all configured key files.
-    pub(crate) fn identities(&self) -> Result<Identities> {
+    pub(crate) fn load_identities(&self) -> Result<Identities> {
         Ok(self.settings.identities()?)
     }
 }
 
 /// Identifies this command as the writer of a storage backend probe. `instance` is a random ID for
 /// this run.
-pub(crate) const fn by(instance: &str) -> By<'_> {
-    By { instance, agent: "a command" }
+pub(crate) const fn probe_writer(instance: &str) -> ProbeWriter<'_> {
+    ProbeWriter { instance, agent: "a command" }
 }
 
 /// Returns the current user's directory for local state, or `None` if the environment does not
 /// specify one.
-pub(crate) fn user_state() -> Option<PathBuf> {
+pub(crate) fn user_state_dir() -> Option<PathBuf> {
     etcdr_user_dir("XDG_STATE_HOME", ".local/state")
 }
 
 /// Returns the directory that caches repository data between commands, or `None` if the user has no
 /// home directory.
-pub(crate) fn cache() -> Option<PathBuf> {
+pub(crate) fn cache_dir() -> Option<PathBuf> {
     etcdr_user_dir("XDG_CACHE_HOME", ".cache")
 }
 
 /// Returns the `etcdr` subdirectory of the XDG base directory in `variable`.
 fn etcdr_user_dir(variable: &str, home_subdir: &str) -> Option<PathBuf> {
-    Some(user_root(variable, home_subdir)?.join("etcdr"))
+    Some(xdg_base_dir(variable, home_subdir)?.join("etcdr"))
 }
 
 /// Returns the XDG base directory in `variable`, or else `home_subdir` under `$HOME`. Variables
 /// that contain a relative path are ignored.
-pub(crate) fn user_root(variable: &str, home_subdir: &str) -> Option<PathBuf> {
+pub(crate) fn xdg_base_dir(variable: &str, home_subdir: &str) -> Option<PathBuf> {
     let dir_from_env = |name: &str| {
         environment::variable(name).map(PathBuf::from).filter(|path| path.is_absolute())
     };
@@ -139,7 +139,7 @@ pub(crate) fn user_root(variable: &str, home_subdir: &str) -> Option<PathBuf> {
 }
 
 /// Returns the directory that contains the running binary.
-pub(crate) fn program_folder() -> Option<PathBuf> {
+pub(crate) fn binary_dir() -> Option<PathBuf> {
     Some(std::env::current_exe().ok()?.parent()?.to_owned())
 }
 
@@ -158,7 +158,10 @@ pub(crate) fn store_variables() -> BTreeMap<String, String> {
 }
 
 /// Creates the contents of `etcdr.json` for a new repository.
-pub(crate) fn new_repository(recipients: Vec<String>, unencrypted: bool) -> Result<RepositoryInfo> {
+pub(crate) fn new_repository_info(
+    recipients: Vec<String>,
+    unencrypted: bool,
+) -> Result<RepositoryInfo> {
     Ok(RepositoryInfo {
         format: etcdr_schemas::repository::FORMAT,
         repository_id: random_hex::<16>()?,

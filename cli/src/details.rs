@@ -23,18 +23,18 @@ const ROUTINE_NOTES: [NoticeKind; 8] = [
 static SHOW_DETAILS: AtomicBool = AtomicBool::new(false);
 
 /// Turns the details on for the rest of the process.
-pub(crate) fn show() {
+pub(crate) fn enable() {
     SHOW_DETAILS.store(true, Ordering::Relaxed);
 }
 
 /// Returns `true` if internal details and routine notes are printed.
-pub(crate) fn are_shown() -> bool {
+pub(crate) fn are_enabled() -> bool {
     SHOW_DETAILS.load(Ordering::Relaxed)
 }
 
 /// Returns `true` if `notice` is omitted from the output. Warnings are never omitted.
-pub(crate) fn hides(notice: &Notice) -> bool {
-    !are_shown() && !notice.is_warning() && ROUTINE_NOTES.iter().any(|kind| notice.is(*kind))
+pub(crate) fn should_hide(notice: &Notice) -> bool {
+    !are_enabled() && !notice.is_warning() && ROUTINE_NOTES.iter().any(|kind| notice.is(*kind))
 }
 
 #[cfg(test)]
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn only_routine_notes_are_hidden() {
-        assert!(hides(&NoticeKind::RestoreBuildTime.with("")));
+        assert!(should_hide(&NoticeKind::RestoreBuildTime.with("")));
 
         let safety_notes = [
             NoticeKind::RestoreHashCheckSkipped,
@@ -57,10 +57,13 @@ mod tests {
             NoticeKind::RestoreWalMoved,
         ];
         for kind in safety_notes {
-            assert!(!hides(&kind.with("")), "{kind:?}");
+            assert!(!should_hide(&kind.with("")), "{kind:?}");
         }
         for kind in NoticeKind::ALL {
-            assert!(!hides(&Notice { level: NoticeLevel::Warning, ..kind.with("") }), "{kind:?}");
+            assert!(
+                !should_hide(&Notice { level: NoticeLevel::Warning, ..kind.with("") }),
+                "{kind:?}"
+            );
         }
     }
 }

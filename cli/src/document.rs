@@ -78,12 +78,12 @@ impl Document {
 
     /// Returns the original text of the number or boolean at `path`, if it differs from the
     /// canonical form of the parsed value.
-    pub(crate) fn text(&self, path: &str) -> Option<String> {
+    pub(crate) fn original_text(&self, path: &str) -> Option<String> {
         self.original_texts.get(path).cloned()
     }
 
     /// Appends the line number to each problem whose path can be located in the file.
-    pub(crate) fn located(&self, problems: Vec<Problem>) -> Vec<Problem> {
+    pub(crate) fn add_line_numbers(&self, problems: Vec<Problem>) -> Vec<Problem> {
         let with_line = |problem: Problem| match self.line_number(&problem.path) {
             Some(line_number) => {
                 Problem { what: format!("{} (line {line_number})", problem.what), ..problem }
@@ -290,9 +290,9 @@ mod tests {
             ("retention.keep_last", Some("1_0")),
             ("retention.keep_daily", None),
         ] {
-            assert_eq!(document.text(path).as_deref(), text, "{path}");
+            assert_eq!(document.original_text(path).as_deref(), text, "{path}");
         }
-        let problems = document.located(vec![Problem::new("cluster", "it is bad")]);
+        let problems = document.add_line_numbers(vec![Problem::new("cluster", "it is bad")]);
         assert_eq!(problems[0].to_string(), "cluster: it is bad (line 2)");
     }
 

@@ -13,7 +13,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 ///
 /// Values that come from files often have surrounding spaces or newlines. Storage backend variables
 /// are trimmed where they are used.
-pub(crate) fn corrected() -> Vec<(OsString, String)> {
+pub(crate) fn trimmed_variables() -> Vec<(OsString, String)> {
     let trim_variable = |(name, value): (OsString, OsString)| {
         let name_text = name.to_str()?;
         if !name_text.starts_with("ETCDR_") && !name_text.starts_with("ETCDCTL_") {
@@ -40,12 +40,12 @@ pub(crate) fn corrected() -> Vec<(OsString, String)> {
 
 /// Makes `command` and its subcommands ignore empty environment variables. Scripts and Kubernetes
 /// manifests use `VAR=` to leave a value unset.
-pub(crate) fn without_empty_variables(command: clap::Command) -> clap::Command {
+pub(crate) fn ignore_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &clap::Arg| {
         let value = arg.get_env().and_then(std::env::var_os);
         value.is_some_and(|value| value.is_empty())
     };
     command
         .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
-        .mut_subcommands(without_empty_variables)
+        .mut_subcommands(ignore_empty_variables)
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use clap::ValueEnum as _;
 use etcdr_operations::stop::Interrupted;
 use etcdr_restore_engine::quote;
-use etcdr_schemas::diagnose::carried;
+use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart};
@@ -51,7 +51,7 @@ impl Diagnose for CliError {
 }
 
 /// Creates the error to report after a panic. The panic message has already been logged.
-pub(crate) fn unexpected() -> CliError {
+pub(crate) fn internal_error() -> CliError {
     CliError {
         what: "internal error; see the log line above for details".to_owned(),
         safe: "None of the snapshots listed in the repository was modified or left incomplete."
@@ -65,57 +65,57 @@ pub(crate) fn unexpected() -> CliError {
 ///
 /// `global_flags` are added to the commands that the advice suggests. If the reader of stdout
 /// closed the pipe, the command counts as successful.
-pub(crate) fn report(
+pub(crate) fn report_error(
     error: &Failure,
     format: OutputFormat,
     global_flags: &[GlobalFlag],
 ) -> process::ExitCode {
-    if error.is::<output::ReaderGone>() {
+    if error.is::<output::StdoutClosed>() {
         return process::ExitCode::from(ExitCode::Done as u8);
     }
     // `etcdr help` returns its output as a clap error.
     if let Some(help) = error.downcast_ref() {
-        return not_understood(help);
+        return report_clap_error(help);
     }
 
-    let report = explain(error, global_flags);
+    let report = build_error_report(error, global_flags);
     let code = report.exit_code;
     if format == OutputFormat::Table {
-        output::say(format!("error: {}", report.error));
-        output::say(format!(" safe: {}", report.safe));
-        output::say(format!(" next: {}", report.next));
+        output::print_stderr(format!("error: {}", report.error));
+        output::print_stderr(format!(" safe: {}", report.safe));
+        output::print_stderr(format!(" next: {}", report.next));
     } else if let Ok(json) = serde_json::to_string(&report.report()) {
-        output::say_exactly(&json);
+        output::print_stderr_raw(&json);
     }
     process::ExitCode::from(code)
 }
 
 /// A handle that exits the process when a command does not finish in time after a signal.
 #[derive(Clone)]
-pub(crate) struct Interruption {
+pub(crate) struct InterruptHandle {
     format: OutputFormat,
     global_flags: Vec<GlobalFlag>,
     /// Whether the command has finished and will report its own result.
     is_finished: Arc<Mutex<bool>>,
 }
 
-impl Interruption {
+impl InterruptHandle {
     pub(crate) fn new(format: OutputFormat, global_flags: Vec<GlobalFlag>) -> Self {
         Self { format, global_flags, is_finished: Arc::default() }
     }
 
     /// Records that the command has finished, so that its own result is reported.
-    pub(crate) fn over(&self) {
+    pub(crate) fn mark_finished(&self) {
         *self.is_finished.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
     /// Reports the interruption and exits the process, unless the command has already finished.
-    pub(crate) fn now(&self) {
+    pub(crate) fn exit_unless_finished(&self) {
         // The lock is held until the process exits, so that the command cannot also report a
         // result.
         let is_finished = self.is_finished.lock().unwrap_or_else(PoisonError::into_inner);
         if !*is_finished {
-            report(&Interrupted.into(), self.format, &self.global_flags);
+            report_error(&Interrupted.into(), self.format, &self.global_flags);
             process::exit(ExitCode::Interrupted as i32);
         }
     }
@@ -137,7 +137,8 @@ fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
             return;
         }
 
-        let accepted = flags.iter().filter(|flag| !agent_flags::rejects(command, &flag.name));
+        let accepted =
+            flags.iter().filter(|flag| !agent_flags::is_rejected_by(command, &flag.name));
         let missing: Vec<_> = accepted.filter(|flag| !command.has_flag(&flag.name)).collect();
         for flag in missing {
             command.args.extend([flag.name.clone(), quote(&flag.value)]);
@@ -147,7 +148,7 @@ fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
 
 /// Returns the global flags on the command line that select the configuration, repository, cluster
 /// and keys.
-pub(crate) fn typed(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
+pub(crate) fn collect_global_flags(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
     let mut matches = matches;
     while let Some((_, subcommand_matches)) = matches.subcommand() {
         matches = subcommand_matches;
@@ -171,18 +172,18 @@ pub(crate) fn typed(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
 /// Reports an error for a command line that could not be parsed, in the output format that the
 /// command line requests.
 pub(crate) fn report_before_parsing(error: CliError) -> process::ExitCode {
-    report(&error.into(), requested_format(std::env::args_os().skip(1)), &[])
+    report_error(&error.into(), requested_format(std::env::args_os().skip(1)), &[])
 }
 
 /// Reports a clap parse error, or prints the requested help. If the command line requests JSON or
 /// YAML, the error is machine-readable too.
-pub(crate) fn not_understood(error: &clap::Error) -> process::ExitCode {
+pub(crate) fn report_clap_error(error: &clap::Error) -> process::ExitCode {
     let format = requested_format(std::env::args_os().skip(1));
     if !error.use_stderr() || format == OutputFormat::Table {
         // A closed pipe is not a command-line error, so write errors are ignored.
         match hide(&error.render().to_string()) {
             Cow::Borrowed(_) => _ = error.print(),
-            Cow::Owned(text) => output::say_exactly(text.trim_end()),
+            Cow::Owned(text) => output::print_stderr_raw(text.trim_end()),
         }
         return process::ExitCode::from(error.exit_code().try_into().unwrap_or(1));
     }
@@ -221,18 +222,18 @@ fn requested_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
 }
 
 /// Returns the exit code for `error`.
-pub(crate) fn code(error: &Failure) -> ExitCode {
+pub(crate) fn code_for_error(error: &Failure) -> ExitCode {
     error.diagnosis.code
 }
 
 /// Builds the report for `error`: what happened, what is safe and what to do next.
-pub(crate) fn explain(error: &Failure, global_flags: &[GlobalFlag]) -> ErrorReport {
+pub(crate) fn build_error_report(error: &Failure, global_flags: &[GlobalFlag]) -> ErrorReport {
     let diagnosis = &error.diagnosis;
     let advice = with_global_flags(as_sentence(&diagnosis.advice()), global_flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
         error: join_causes(error),
-        safe: capital(&diagnosis.safe),
+        safe: text_as_sentence(&diagnosis.safe),
         next,
         next_parts,
         exit_code: diagnosis.code as u8,
@@ -241,11 +242,11 @@ pub(crate) fn explain(error: &Failure, global_flags: &[GlobalFlag]) -> ErrorRepo
 
 /// Returns `true` if `error` was caused by a repository, rather than by the command line or this
 /// host.
-pub(crate) fn is_of_repository(error: &Failure) -> bool {
+pub(crate) fn is_repository_failure(error: &Failure) -> bool {
     use etcdr_operations::Error::{FurtherMissing, Repository};
     let is_repository_error = |cause: &(dyn Error + 'static)| cause.is::<etcdr_repository::Error>();
     let wraps_repository_error = |cause: &(dyn Error + 'static)| {
-        cause.downcast_ref().and_then(carried).is_some_and(|inner| is_repository_error(inner))
+        cause.downcast_ref().and_then(wrapped_error).is_some_and(|inner| is_repository_error(inner))
     };
     matches!(error.downcast_ref(), Some(Repository(_) | FurtherMissing { .. }))
         || error.chain().any(|cause| is_repository_error(cause) || wraps_repository_error(cause))
@@ -253,11 +254,11 @@ pub(crate) fn is_of_repository(error: &Failure) -> bool {
 
 /// Formats `text` as a sentence. Adds a final period, and capitalizes the first word unless it is a
 /// name or a command.
-pub(crate) fn capital(text: &str) -> String {
+pub(crate) fn text_as_sentence(text: &str) -> String {
     as_sentence(&text.to_owned().into()).to_string()
 }
 
-/// Formats `message` as a sentence, in the same way as [`capital`].
+/// Formats `message` as a sentence, in the same way as [`text_as_sentence`].
 pub(crate) fn as_sentence(message: &Message) -> Message {
     let mut parts = message.parts().to_vec();
     if let Some(MessagePart::Text(text)) = parts.first_mut() {
@@ -335,7 +336,7 @@ mod tests {
         ];
 
         for (advice, expected) in cases {
-            let report = explain(&CliError::usage("failed", advice).into(), &flags);
+            let report = build_error_report(&CliError::usage("failed", advice).into(), &flags);
             assert_eq!(report.next, expected);
             if !report.next_parts.is_empty() {
                 assert_eq!(Message::from_iter(report.next_parts).to_string(), expected);

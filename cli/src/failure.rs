@@ -7,7 +7,7 @@ use std::error::Error;
 use std::fmt::{self, Display};
 use std::ops::Deref;
 
-use etcdr_operations::Work;
+use etcdr_operations::OperationKind;
 use etcdr_schemas::{Diagnose, Diagnosis};
 
 /// A result whose error type defaults to [`Failure`].
@@ -29,7 +29,7 @@ impl Failure {
 
     /// Returns a function that converts an operation's error, with a diagnosis specific to the
     /// `work` that failed.
-    pub(crate) fn after(work: Work) -> impl Fn(etcdr_operations::Error) -> Self {
+    pub(crate) fn during(work: OperationKind) -> impl Fn(etcdr_operations::Error) -> Self {
         move |error| Self { diagnosis: error.diagnosis_after(work), error: error.into() }
     }
 

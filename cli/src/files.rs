@@ -12,7 +12,7 @@ use crate::options::Global;
 use crate::{context, output, progress};
 
 /// The external snapshots in a command's repository, which are listed once when it is opened.
-pub(crate) struct Files<'a> {
+pub(crate) struct ExternalSnapshots<'a> {
     /// The opened repository and its file listing.
     pub(crate) repository: FileRepository,
     global: &'a Global,
@@ -20,7 +20,7 @@ pub(crate) struct Files<'a> {
     progress: Arc<dyn Progress>,
 }
 
-impl<'a> Files<'a> {
+impl<'a> ExternalSnapshots<'a> {
     /// Opens and lists the repository. Returns `None` if it is a native etcdr repository.
     pub(crate) async fn open(global: &'a Global) -> Result<Option<Self>> {
         if !global.settings.config.repository.has_files() {
@@ -28,7 +28,7 @@ impl<'a> Files<'a> {
         }
 
         let repository = FileRepository::open(&global.settings, context::now()).await?;
-        output::notices(&repository.notices(), global.quiet);
+        output::print_notices(&repository.notices(), global.quiet);
 
         let scratch_dir = std::env::temp_dir();
         let progress = progress::for_stderr(global.quiet);
@@ -42,23 +42,23 @@ impl<'a> Files<'a> {
     }
 
     /// Returns the cluster directory that the command's cluster name selects.
-    pub(crate) async fn cluster(&self) -> Result<ClusterName> {
+    pub(crate) async fn resolve_cluster(&self) -> Result<ClusterName> {
         Ok(self.repository.cluster(&self.global.cluster).await?)
     }
 
     /// Lists the snapshot files of `cluster`, and marks those that are still being written.
-    pub(crate) async fn of(&self, cluster: &ClusterName) -> Result<ClusterFiles> {
+    pub(crate) async fn list_cluster(&self, cluster: &ClusterName) -> Result<ClusterFiles> {
         let cluster = self.repository.cluster(cluster).await?;
-        let mut files = self.repository.look(&cluster, MAX_FILES).await?;
+        let mut files = self.repository.examine_files(&cluster, MAX_FILES).await?;
         self.fetcher().mark_incomplete(&mut files).await;
         Ok(files)
     }
 }
 
 /// Returns the cluster name under which the command's reports are stored.
-pub(crate) async fn cluster(global: &Global) -> Result<ClusterName> {
-    match Files::open(global).await? {
-        Some(files) => files.cluster().await,
+pub(crate) async fn cluster_for_reports(global: &Global) -> Result<ClusterName> {
+    match ExternalSnapshots::open(global).await? {
+        Some(files) => files.resolve_cluster().await,
         None => Ok(global.cluster.clone()),
     }
 }

@@ -11,24 +11,24 @@ use crate::text_wrap;
 
 /// The level of detail of the help text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum HelpDetail {
     /// The summary that `-h` prints.
     Short,
     /// The complete help that `--help` prints.
     Full,
 }
 
-impl Detail {
+impl HelpDetail {
     /// Returns the level that the command line requests. All commands use the same flag, so this
     /// works before the arguments are parsed.
-    pub(crate) fn typed() -> Self {
+    pub(crate) fn from_arguments() -> Self {
         let is_full = std::env::args_os().any(|arg| arg == "--help");
         if is_full { Self::Full } else { Self::Short }
     }
 }
 
 /// The help heading of the global flags.
-pub(crate) const GLOBAL: &str = "Global options";
+pub(crate) const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
 /// The IDs of rarely used flags, which `-h` omits.
 const RARE_FLAGS: [&str; 24] = [
@@ -92,13 +92,13 @@ const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
 
 /// Sets the top-level help, which lists the commands in groups and then the global flags. If
 /// `list_all` is set, commands that belong to no group are listed too.
-pub(crate) fn front(program: Command, list_all: bool) -> Command {
+pub(crate) fn with_top_level_help(program: Command, list_all: bool) -> Command {
     let header = program.get_styles().get_header();
     let heading = |text: &str| format!("{header}{text}:{header:#}\n");
     let command_entry = |name: &str| {
         let command = name.split(' ').try_fold(&program, Command::find_subcommand)?;
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        Some(text_wrap::hanging(&format!("  {name:<14} {about}"), 17) + "\n")
+        Some(text_wrap::wrap_indented(&format!("  {name:<14} {about}"), 17) + "\n")
     };
 
     let mut text = String::new();
@@ -131,10 +131,10 @@ pub(crate) fn front(program: Command, list_all: bool) -> Command {
 
 /// Applies the help layout for `detail` to `command` and its subcommands. `command` must already be
 /// built.
-pub(crate) fn shaped(command: Command, detail: Detail) -> Command {
+pub(crate) fn apply_help_layout(command: Command, detail: HelpDetail) -> Command {
     let command = match detail {
-        Detail::Short => command,
-        Detail::Full => {
+        HelpDetail::Short => command,
+        HelpDetail::Full => {
             let text = command.get_long_about().or(command.get_about()).cloned();
             let examples = command.get_after_long_help().map(|text| style_heading(&command, text));
             let command =
@@ -153,14 +153,14 @@ pub(crate) fn shaped(command: Command, detail: Detail) -> Command {
 
     command
         .mut_args(|arg| match detail {
-            Detail::Short if is_rare(&arg) => arg.hide_short_help(true),
-            Detail::Short => configure_for_short_help(arg),
-            Detail::Full if misplaced.contains(arg.get_id()) => {
+            HelpDetail::Short if is_rare(&arg) => arg.hide_short_help(true),
+            HelpDetail::Short => configure_for_short_help(arg),
+            HelpDetail::Full if misplaced.contains(arg.get_id()) => {
                 configure_for_full_help(arg.help_heading(None::<&str>))
             }
-            Detail::Full => configure_for_full_help(arg),
+            HelpDetail::Full => configure_for_full_help(arg),
         })
-        .mut_subcommands(|command| shaped(command, detail))
+        .mut_subcommands(|command| apply_help_layout(command, detail))
 }
 
 /// Returns the flags of `command` that inherited the heading of a flattened struct declared before
@@ -196,10 +196,10 @@ fn style_heading(command: &Command, text: &StyledStr) -> StyledStr {
 fn configure_for_full_help(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "help" => {
-            let arg = arg.help_heading(GLOBAL).action(ArgAction::HelpShort);
+            let arg = arg.help_heading(GLOBAL_OPTIONS_HEADING).action(ArgAction::HelpShort);
             arg.help("Print help (-h for a summary)")
         }
-        "version" => arg.help_heading(GLOBAL),
+        "version" => arg.help_heading(GLOBAL_OPTIONS_HEADING),
         _ if arg.is_global_set() => arg.hide_env_values(true),
         _ => describe_possible_values(arg).hide_env_values(true),
     }

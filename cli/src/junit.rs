@@ -11,7 +11,7 @@ use quick_xml::Writer;
 use quick_xml::events::{BytesDecl, BytesText, Event};
 
 /// Renders `report` as a complete XML document, with one test suite per scenario.
-pub(crate) fn document(report: &DrillReport) -> io::Result<Vec<u8>> {
+pub(crate) fn render_document(report: &DrillReport) -> io::Result<Vec<u8>> {
     let suites: Vec<(&DrillRun, Vec<TestCase>)> =
         report.scenarios.iter().map(|run| (run, scenario_cases(run))).collect();
     let count = |predicate: fn(&TestOutcome) -> bool| {
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn bad_backup_is_failure_and_aborted_drill_is_error() {
-        let text = String::from_utf8(document(&sample_report()).unwrap()).unwrap();
+        let text = String::from_utf8(render_document(&sample_report()).unwrap()).unwrap();
         let head = "<testsuites name=\"etcdr drill of prod\" tests=\"6\" failures=\"2\" \
                     errors=\"1\" skipped=\"1\" time=\"41.000\">";
         assert!(text.contains(head), "{text}");

@@ -50,7 +50,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::commands::Cli;
 use crate::failure::Result;
-use crate::help::Detail;
+use crate::help::HelpDetail;
 use crate::options::{LogFormat, OutputFormat};
 
 /// The global allocator for x86-64 musl builds, configured in `scripts/dist-build`.
@@ -70,79 +70,83 @@ const THREAD_STACK_BYTES: usize = 8 << 20;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn main() -> process::ExitCode {
-    if let Some(code) = child::intercept() {
+    if let Some(code) = child::exec_if_requested() {
         return code;
     }
-    restart::with_usable_environment();
+    restart::reexec_with_tuned_environment();
 
-    let matches = match commands::typed(Detail::typed()) {
+    let matches = match commands::parse_arguments(HelpDetail::from_arguments()) {
         Ok(matches) => matches,
-        Err(error) => match commands::suggest(&error) {
+        Err(error) => match commands::suggest_command(&error) {
             Some(suggestion) => return exit::report_before_parsing(suggestion),
-            None => return exit::not_understood(&error),
+            None => return exit::report_clap_error(&error),
         },
     };
     let mut cli = match Cli::from_arg_matches(&matches) {
         Ok(cli) => cli,
-        Err(error) => return exit::not_understood(&error),
+        Err(error) => return exit::report_clap_error(&error),
     };
 
     if cli.global.wide {
-        table::widen();
+        table::disable_width_limit();
     }
     if cli.global.wide || cli.global.output != OutputFormat::Table {
-        details::show();
+        details::enable();
     }
 
     let format = cli.global.output;
     let warnings_ok = cli.global.warnings_ok;
-    let global_flags = exit::typed(&matches);
-    let validation = config::refuse_identity(&matches).and_then(|()| cli.refuse_ignored(&matches));
-    if let Err(error) = validation.and_then(|()| cli.settle()) {
-        return exit::report(&error.into(), format, &global_flags);
+    let global_flags = exit::collect_global_flags(&matches);
+    let validation =
+        config::reject_inline_identity(&matches).and_then(|()| cli.reject_ignored_flags(&matches));
+    if let Err(error) = validation.and_then(|()| cli.resolve_settings()) {
+        return exit::report_error(&error.into(), format, &global_flags);
     }
 
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let nice = cli.nice();
+    let nice = cli.nice_value();
     if nice > 0 {
         // On Linux, the nice value applies to each thread separately.
         builder.on_thread_start(move || set_thread_priority(nice));
     }
-    if let Some(threads) = cli.network_threads() {
+    if let Some(threads) = cli.worker_threads() {
         builder.worker_threads(threads);
     }
 
-    if !cli.logs_itself() {
+    if !cli.has_own_logging() {
         start_logging(cli.global.log_format.unwrap_or(LogFormat::Text), "warn", false);
     }
 
     let runtime = match builder.enable_all().thread_stack_size(THREAD_STACK_BYTES).build() {
         Ok(runtime) => runtime,
-        Err(error) => return exit::report(&error.into(), format, &global_flags),
+        Err(error) => return exit::report_error(&error.into(), format, &global_flags),
     };
 
     std::panic::set_hook(Box::new(log_panic));
     let stop = StopFlag::default();
-    let interruption = exit::Interruption::new(format, global_flags.clone());
+    let interruption = exit::InterruptHandle::new(format, global_flags.clone());
     let on_signal = interruption.clone();
-    if let Err(error) = signals::obey(stop.clone(), move || on_signal.now()) {
-        return exit::report(&error.into(), format, &global_flags);
+    if let Err(error) =
+        signals::spawn_listener(stop.clone(), move || on_signal.exit_unless_finished())
+    {
+        return exit::report_error(&error.into(), format, &global_flags);
     }
 
     // A panic is reported as an ordinary error, with one of etcdr's documented exit codes.
     let run = std::panic::AssertUnwindSafe(|| runtime.block_on(run_until_stopped(cli, stop)));
-    let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(exit::unexpected().into()));
+    let result =
+        std::panic::catch_unwind(run).unwrap_or_else(|_| Err(exit::internal_error().into()));
 
     // Blocking threads that a signal interrupted detect this at their next chunk, and then clean
     // up.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     commands::demo::clean_up();
-    interruption.over();
+    interruption.mark_finished();
 
     match result {
         Ok(ExitCode::Warnings) if warnings_ok => process::ExitCode::SUCCESS,
         Ok(code) => process::ExitCode::from(code as u8),
-        Err(error) => exit::report(&error, format, &global_flags),
+        Err(error) => exit::report_error(&error, format, &global_flags),
     }
 }
 
@@ -210,7 +214,7 @@ pub(crate) fn start_logging(format: LogFormat, default_filter: &str, with_timest
         .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
 
     let layer = tracing_subscriber::fmt::layer()
-        .with_writer(output::log)
+        .with_writer(output::log_writer)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false);
     let text_fields = debug_fn(format_field).delimited(" ");

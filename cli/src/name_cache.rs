@@ -36,23 +36,23 @@ pub(crate) struct ClusterNames {
 }
 
 fn cache_path() -> Option<PathBuf> {
-    Some(context::cache()?.join("names.json"))
+    Some(context::cache_dir()?.join("names.json"))
 }
 
 /// Returns the repository location of each cached cluster.
-pub(crate) fn repositories() -> impl Iterator<Item = String> {
+pub(crate) fn cached_repositories() -> impl Iterator<Item = String> {
     read_cache().into_iter().map(|entry| entry.repository)
 }
 
 /// Returns the cached clusters in the command's repository.
-pub(crate) fn of_repository(global: &Global) -> impl Iterator<Item = ClusterNames> {
-    let location = global.location().ok().map(|location| location.to_string());
+pub(crate) fn cached_clusters(global: &Global) -> impl Iterator<Item = ClusterNames> {
+    let location = global.repository_location().ok().map(|location| location.to_string());
     read_cache().into_iter().filter(move |entry| Some(&entry.repository) == location.as_ref())
 }
 
 /// Returns the cached names of the command's cluster.
-pub(crate) fn of_cluster(global: &Global) -> Option<ClusterNames> {
-    of_repository(global).find(|entry| entry.cluster == global.cluster.as_str())
+pub(crate) fn cached_names(global: &Global) -> Option<ClusterNames> {
+    cached_clusters(global).find(|entry| entry.cluster == global.cluster.as_str())
 }
 
 /// Reads the cache file. Returns no entries if the file is missing or invalid.
@@ -66,7 +66,7 @@ fn read_cache() -> Vec<ClusterNames> {
 }
 
 /// Caches the newest of `ids` as the snapshots of the command's cluster.
-pub(crate) fn note_snapshots(global: &Global, mut ids: Vec<SnapshotId>) {
+pub(crate) fn record_snapshots(global: &Global, mut ids: Vec<SnapshotId>) {
     ids.sort_unstable();
     let newest = ids.iter().rev().take(MAX_NAMES_PER_CLUSTER).map(ToString::to_string);
     update_entry(global, |names| names.snapshots = newest.collect());
@@ -74,7 +74,7 @@ pub(crate) fn note_snapshots(global: &Global, mut ids: Vec<SnapshotId>) {
 
 /// Caches the custom kinds of the command's cluster. An empty list leaves the cache unchanged,
 /// because a search that uses the index reports no kinds.
-pub(crate) fn note_kinds(global: &Global, kinds: Vec<String>) {
+pub(crate) fn record_kinds(global: &Global, kinds: Vec<String>) {
     if kinds.is_empty() {
         return;
     }
@@ -86,7 +86,7 @@ pub(crate) fn note_kinds(global: &Global, kinds: Vec<String>) {
 /// Applies `change` to the entry of the command's cluster, and moves a changed entry to the front
 /// of the cache. Returns `None` if the cache could not be updated.
 fn update_entry(global: &Global, change: impl FnOnce(&mut ClusterNames)) -> Option<()> {
-    let repository = global.location().ok()?.to_string();
+    let repository = global.repository_location().ok()?.to_string();
     let cluster = global.cluster.to_string();
 
     let mut entries = read_cache();

@@ -11,12 +11,12 @@ use etcdr_schemas::ClusterName;
 use etcdr_schemas::units::{Span, UnitError};
 
 use crate::environment;
-use crate::help::GLOBAL;
-use crate::overrides::Layers;
+use crate::help::GLOBAL_OPTIONS_HEADING;
+use crate::overrides::Overrides;
 
 /// The flags that every command accepts, and the settings resolved from them.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = GLOBAL)]
+#[command(next_help_heading = GLOBAL_OPTIONS_HEADING)]
 pub(crate) struct Global {
     /// Repository URL (file:///path, s3://bucket/prefix, gs://…, az://…), or the name of a
     /// configured repository [config: repository.url]
@@ -84,17 +84,17 @@ pub(crate) struct Global {
 
 impl Global {
     /// Returns the cluster from `--cluster` or `ETCDR_CLUSTER`, ignoring the configuration file.
-    pub(crate) const fn typed_cluster(&self) -> Option<&ClusterName> {
+    pub(crate) const fn explicit_cluster(&self) -> Option<&ClusterName> {
         self.named_cluster.as_ref()
     }
 
     /// Returns `true` if `--repository` or `ETCDR_REPOSITORY` selects the repository.
-    pub(crate) const fn has_typed_repository(&self) -> bool {
+    pub(crate) const fn has_explicit_repository(&self) -> bool {
         self.repository.is_some()
     }
 
     /// Returns a copy of these options that operates on `cluster`.
-    pub(crate) fn of_cluster(&self, cluster: &ClusterName) -> Self {
+    pub(crate) fn for_cluster(&self, cluster: &ClusterName) -> Self {
         let mut other = Self { cluster: cluster.clone(), ..self.clone() };
         other.settings.config.cluster = cluster.clone();
         other
@@ -102,7 +102,7 @@ impl Global {
 
     /// Returns a copy of these options that uses the `secondary` repository, or an unchanged copy
     /// for `None`.
-    pub(crate) fn switched_to(
+    pub(crate) fn with_repository(
         &self,
         secondary: Option<String>,
     ) -> Result<Self, etcdr_operations::Error> {
@@ -113,7 +113,7 @@ impl Global {
 
     /// Returns the global flags that make another command use the same configuration, repository,
     /// cluster and keys. Values that the environment already provides are omitted.
-    pub(crate) fn typed(&self) -> Vec<OsString> {
+    pub(crate) fn to_arguments(&self) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = Vec::new();
         let mut add_flag = |flag: &str, variable: &str, value: Option<OsString>| {
             if let Some(value) = value
@@ -139,20 +139,20 @@ impl Global {
     }
 
     /// Adds the global flags that override settings in the configuration file.
-    pub(crate) fn layer(&self, overrides: &mut Layers) {
+    pub(crate) fn add_overrides(&self, overrides: &mut Overrides) {
         overrides.set("--repository", "repository.url", self.repository.as_ref());
         overrides.set("--cluster", "cluster", self.named_cluster.as_ref());
-        overrides.list("--identity", "restore.identities", &self.identity);
+        overrides.set_list("--identity", "restore.identities", &self.identity);
         if self.public_key.is_some() {
-            overrides.without("--public-key", &["repository.trust"]);
+            overrides.unset("--public-key", &["repository.trust"]);
         }
-        overrides.path("--public-key", "repository.public_key", self.public_key.as_deref());
-        overrides.path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
+        overrides.set_path("--public-key", "repository.public_key", self.public_key.as_deref());
+        overrides.set_path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
     }
 }
 
 /// Returns `true` if another process can read the same key file at `path`.
-pub(crate) fn is_reusable(path: &Path) -> bool {
+pub(crate) fn is_reusable_key_file(path: &Path) -> bool {
     path.is_file() && !path.starts_with("/dev/fd") && path != Path::new("/dev/stdin")
 }
 
@@ -212,17 +212,18 @@ pub(crate) struct EtcdFlags {
     password_file: Option<PathBuf>,
 
     /// Connection timeout [config: etcd.dial_timeout] [default: 5s]
-    #[arg(long, value_name = "TIME", env = "ETCDCTL_DIAL_TIMEOUT", value_parser = duration)]
+    #[arg(long, value_name = "TIME", env = "ETCDCTL_DIAL_TIMEOUT", value_parser = parse_duration)]
     dial_timeout: Option<Duration>,
 
     /// Timeout for requests other than the snapshot download [config: etcd.command_timeout]
     /// [default: 10s]
-    #[arg(long, value_name = "TIME", env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration)]
+    #[arg(long, value_name = "TIME", env = "ETCDCTL_COMMAND_TIMEOUT")]
+    #[arg(value_parser = parse_duration)]
     command_timeout: Option<Duration>,
 
     /// Abort a snapshot download that makes no progress for this long [config: etcd.stall_timeout]
     /// [default: 30s]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     stall_timeout: Option<Duration>,
 }
 
@@ -245,31 +246,31 @@ impl EtcdFlags {
     ///
     /// Related values never come partly from flags and partly from the file. This applies to a
     /// certificate and its key, a user and password, and an endpoint and its metrics URL.
-    pub(crate) fn layer(&self, overrides: &mut Layers) {
+    pub(crate) fn add_overrides(&self, overrides: &mut Overrides) {
         if !self.endpoints.is_empty() {
-            overrides.only.endpoints = rejoin_socket_paths(&self.endpoints);
-            overrides.without("--endpoints", &["etcd.metrics_url"]);
+            overrides.cli_only.endpoints = rejoin_socket_paths(&self.endpoints);
+            overrides.unset("--endpoints", &["etcd.metrics_url"]);
         }
 
-        overrides.path("--cacert", "etcd.cacert", self.cacert.as_deref());
+        overrides.set_path("--cacert", "etcd.cacert", self.cacert.as_deref());
         if self.cert.is_some() || self.key.is_some() {
-            overrides.without("--cert", &["etcd.cert", "etcd.key"]);
+            overrides.unset("--cert", &["etcd.cert", "etcd.key"]);
         }
-        overrides.path("--cert", "etcd.cert", self.cert.as_deref());
-        overrides.path("--key", "etcd.key", self.key.as_deref());
+        overrides.set_path("--cert", "etcd.cert", self.cert.as_deref());
+        overrides.set_path("--key", "etcd.key", self.key.as_deref());
 
         let (user, inline_password) = match self.user.as_deref().map(|user| user.split_once(':')) {
             Some(Some((name, password))) => (Some(name), Some(password.to_owned())),
             _ => (self.user.as_deref(), None),
         };
         if user.is_some() {
-            overrides.without("--user", &["etcd.password_file"]);
+            overrides.unset("--user", &["etcd.password_file"]);
         }
         overrides.set("--user", "etcd.user", user);
-        overrides.path("--password-file", "etcd.password_file", self.password_file.as_deref());
+        overrides.set_path("--password-file", "etcd.password_file", self.password_file.as_deref());
         let fallback_password = || environment::variable("ETCDCTL_PASSWORD").or(inline_password);
         if self.password_file.is_none() {
-            overrides.only.password = self.password.clone().or_else(fallback_password);
+            overrides.cli_only.password = self.password.clone().or_else(fallback_password);
         }
 
         overrides.set("--dial-timeout", "etcd.dial_timeout", self.dial_timeout.map(Span));
@@ -298,7 +299,7 @@ fn rejoin_socket_paths(parts: &[String]) -> Vec<String> {
 }
 
 /// Parses a duration in the syntax of [`Span`], and rejects zero.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let Span(duration) = text.parse().map_err(|error: UnitError| error.to_string())?;
     if !duration.is_zero() {
         Ok(duration)
@@ -338,10 +339,10 @@ mod tests {
             ("1.5", 1500),
         ];
         for (text, millis) in cases {
-            assert_eq!(duration(text).unwrap(), Duration::from_millis(millis), "{text}");
+            assert_eq!(parse_duration(text).unwrap(), Duration::from_millis(millis), "{text}");
         }
         for text in ["", "s", "5q", "-1s", "0", "1e300h", "NaN"] {
-            assert!(duration(text).is_err(), "{text:?}");
+            assert!(parse_duration(text).is_err(), "{text:?}");
         }
     }
 }

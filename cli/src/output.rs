@@ -32,32 +32,32 @@ pub(crate) fn print<T: Named + Serialize + DeserializeOwned>(
     body: T,
     render_text: impl FnOnce(&T) -> String,
 ) -> Result<()> {
-    match print_on(format, body, render_text) {
-        Err(error) if error.is::<ReaderGone>() => Ok(()),
+    match print_streaming(format, body, render_text) {
+        Err(error) if error.is::<StdoutClosed>() => Ok(()),
         result => result,
     }
 }
 
-/// Prints one result in a series. Unlike [`print()`], fails with [`ReaderGone`] if stdout was
+/// Prints one result in a series. Unlike [`print()`], fails with [`StdoutClosed`] if stdout was
 /// closed.
-pub(crate) fn print_on<T: Named + Serialize + DeserializeOwned>(
+pub(crate) fn print_streaming<T: Named + Serialize + DeserializeOwned>(
     format: OutputFormat,
     body: T,
     render_text: impl FnOnce(&T) -> String,
 ) -> Result<()> {
     match format {
         OutputFormat::Table => print_text(&render_text(&escape_report(body))),
-        OutputFormat::Json => exact(&serde_json::to_string_pretty(&body.report())?),
-        OutputFormat::Yaml => exact(&to_yaml(&body.report())?),
+        OutputFormat::Json => print_raw(&serde_json::to_string_pretty(&body.report())?),
+        OutputFormat::Yaml => print_raw(&to_yaml(&body.report())?),
     }
 }
 
 /// Prints a result as text to stderr, for commands that write data to stdout.
-pub(crate) fn print_on_stderr<T: Serialize + DeserializeOwned>(
+pub(crate) fn print_result_to_stderr<T: Serialize + DeserializeOwned>(
     body: T,
     render_text: impl FnOnce(&T) -> String,
 ) {
-    say_exactly(&escape_lines(&render_text(&escape_report(body))));
+    print_stderr_raw(&escape_lines(&render_text(&escape_report(body))));
 }
 
 /// Escapes every string in a report for display on a terminal.
@@ -84,29 +84,29 @@ fn to_yaml<T: Serialize>(report: &Report<T>) -> Result<String> {
 /// an ordinary error.
 #[derive(Debug, thiserror::Error)]
 #[error("stdout was closed")]
-pub(crate) struct ReaderGone;
+pub(crate) struct StdoutClosed;
 
 /// Prints `lines` to stdout, with control characters escaped and secrets redacted.
-pub(crate) fn lines(lines: &[String]) -> Result<()> {
+pub(crate) fn print_lines(lines: &[String]) -> Result<()> {
     let escaped_lines: Vec<_> = lines.iter().map(|line| escape(line)).collect();
-    exact(&hide(&escaped_lines.join("\n")))
+    print_raw(&hide(&escaped_lines.join("\n")))
 }
 
 /// Prints rendered text to stdout, with secrets redacted and all control characters except newlines
 /// escaped.
 fn print_text(text: &str) -> Result<()> {
-    exact(&hide(&escape_lines(text)))
+    print_raw(&hide(&escape_lines(text)))
 }
 
 /// Clears the terminal, for a report that is refreshed repeatedly.
-pub(crate) fn erase() -> Result<()> {
+pub(crate) fn clear_screen() -> Result<()> {
     // Move the cursor to the top left, then erase the screen.
     write_stdout(|stdout| stdout.write_all(b"\x1b[H\x1b[2J"))
 }
 
 /// Prints machine-readable text to stdout without escaping it. Secrets are redacted, and the output
 /// ends with exactly one newline.
-pub(crate) fn exact(text: &str) -> Result<()> {
+pub(crate) fn print_raw(text: &str) -> Result<()> {
     let text = hide_in_json(text);
     write_stdout(|stdout| writeln!(stdout, "{}", text.trim_end_matches('\n')))
 }
@@ -128,46 +128,48 @@ pub(crate) fn is_pipe(stream: impl AsFd) -> bool {
     matches!(file_type, Ok(FileType::Fifo | FileType::Socket))
 }
 
-/// Calls `write` with stdout locked, then flushes. A broken pipe is returned as [`ReaderGone`].
+/// Calls `write` with stdout locked, then flushes. A broken pipe is returned as [`StdoutClosed`].
 fn write_stdout(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -> Result<()> {
     let mut stdout = io::stdout().lock();
     match write(&mut stdout).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::other(ReaderGone)),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Err(Failure::other(StdoutClosed))
+        }
         other => Ok(other?),
     }
 }
 
 /// Prints one escaped line to stderr, wrapped to the terminal width. Write errors are ignored, so
 /// that a closed stderr does not abort the command.
-pub(crate) fn say(text: impl AsRef<str>) {
-    say_exactly(&text_wrap::for_stderr(&escape(text.as_ref())));
+pub(crate) fn print_stderr(text: impl AsRef<str>) {
+    print_stderr_raw(&text_wrap::wrap_for_stderr(&escape(text.as_ref())));
 }
 
 /// Prints a warning or a note to stderr.
-pub(crate) fn notice(notice: &Notice) {
+pub(crate) fn print_notice(notice: &Notice) {
     let label = match notice.level {
         NoticeLevel::Warning => "warning",
         NoticeLevel::Note => "note",
     };
-    say(format!("{label}: {}", notice.text));
+    print_stderr(format!("{label}: {}", notice.text));
 }
 
 /// Prints warnings, and then notes unless `quiet` is set. Routine notes need `--wide`.
-pub(crate) fn notices(notices: &[Notice], quiet: bool) {
-    notices.iter().filter(|notice| notice.is_warning()).for_each(notice);
+pub(crate) fn print_notices(notices: &[Notice], quiet: bool) {
+    notices.iter().filter(|notice| notice.is_warning()).for_each(print_notice);
     if !quiet {
         let notes = notices.iter().filter(|notice| !notice.is_warning());
-        notes.filter(|note| !details::hides(note)).for_each(notice);
+        notes.filter(|note| !details::should_hide(note)).for_each(print_notice);
     }
 }
 
 /// Prints `text` to stderr without escaping or wrapping it. Secrets are redacted.
-pub(crate) fn say_exactly(text: &str) {
+pub(crate) fn print_stderr_raw(text: &str) {
     let _ = writeln!(io::stderr(), "{}", hide(text));
 }
 
 /// Returns a writer to stderr for log lines, which redacts secrets.
-pub(crate) fn log() -> impl io::Write {
+pub(crate) fn log_writer() -> impl io::Write {
     RedactingWriter(io::stderr())
 }
 
@@ -186,28 +188,31 @@ impl io::Write for RedactingWriter {
 }
 
 /// Formats a byte count with binary units, such as `1.50 MiB`.
-pub(crate) fn bytes(count: u64) -> String {
+pub(crate) fn format_bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }
 
 /// Renders a table that fits the terminal. If necessary, the columns with the highest drop order
 /// are omitted first.
-pub(crate) fn table<const N: usize>(columns: [Column<'_>; N], rows: &[[String; N]]) -> String {
-    table::fitting(columns, rows, table::width())
+pub(crate) fn render_table<const N: usize>(
+    columns: [Column<'_>; N],
+    rows: &[[String; N]],
+) -> String {
+    table::render(columns, rows, table::max_width())
 }
 
 /// Reports on stderr that the command is waiting for the storage backend, or that the wait is over.
-pub(crate) fn store_waits(wait: &StoreWait) {
+pub(crate) fn report_storage_wait(wait: &StoreWait) {
     match wait {
         StoreWait::Waiting { so_far, why: reason } => {
             let reason = reason.as_deref().unwrap_or("no response yet");
-            say(format!(
+            print_stderr(format!(
                 "waiting for the storage backend ({} s so far): {reason}",
                 so_far.as_secs()
             ));
         }
         StoreWait::Over { after } => {
-            say(format!("the storage backend responded after {} s", after.as_secs()));
+            print_stderr(format!("the storage backend responded after {} s", after.as_secs()));
         }
         // The error that follows reports the failure.
         StoreWait::GivenUp { .. } => {}

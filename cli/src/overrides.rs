@@ -2,21 +2,21 @@
 
 use std::path::Path;
 
-use etcdr_operations::settings::TypedOnly;
-use etcdr_schemas::config::Typed;
+use etcdr_operations::settings::CommandLineOptions;
+use etcdr_schemas::config::SettingOverride;
 use serde::Serialize;
 use serde_json::Value;
 
 /// The values from flags and environment variables that override the configuration file.
 #[derive(Default)]
-pub(crate) struct Layers {
+pub(crate) struct Overrides {
     /// The overridden settings, in the order in which they are applied.
-    pub(crate) values: Vec<Typed>,
+    pub(crate) values: Vec<SettingOverride>,
     /// The values that have no corresponding setting in the configuration file.
-    pub(crate) only: TypedOnly,
+    pub(crate) cli_only: CommandLineOptions,
 }
 
-impl Layers {
+impl Overrides {
     /// Overrides the setting `key` with the value of `flag`, unless `value` is `None`.
     pub(crate) fn set<T: Serialize>(
         &mut self,
@@ -25,22 +25,27 @@ impl Layers {
         value: Option<T>,
     ) {
         let value = value.and_then(|value| serde_json::to_value(value).ok());
-        self.values.extend(value.map(|value| Typed { flag, key, value }));
+        self.values.extend(value.map(|value| SettingOverride { flag, key, value }));
     }
 
     /// Overrides the setting `key` with a path, unless `path` is `None`.
-    pub(crate) fn path(&mut self, flag: &'static str, key: &'static str, path: Option<&Path>) {
+    pub(crate) fn set_path(&mut self, flag: &'static str, key: &'static str, path: Option<&Path>) {
         self.set(flag, key, path.map(Path::to_string_lossy));
     }
 
     /// Overrides the setting `key` with a list, unless the list is empty.
-    pub(crate) fn list<T: Serialize>(&mut self, flag: &'static str, key: &'static str, list: &[T]) {
+    pub(crate) fn set_list<T: Serialize>(
+        &mut self,
+        flag: &'static str,
+        key: &'static str,
+        list: &[T],
+    ) {
         self.set(flag, key, Some(list).filter(|list| !list.is_empty()));
     }
 
     /// Clears the settings in `keys`, so that values from the file are not combined with `flag`.
-    pub(crate) fn without(&mut self, flag: &'static str, keys: &[&'static str]) {
-        let cleared = keys.iter().map(|key| Typed { flag, key, value: Value::Null });
+    pub(crate) fn unset(&mut self, flag: &'static str, keys: &[&'static str]) {
+        let cleared = keys.iter().map(|key| SettingOverride { flag, key, value: Value::Null });
         self.values.extend(cleared);
     }
 }

@@ -7,7 +7,7 @@ use std::io::IsTerminal as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use etcdr_schemas::{Hidden, Progress};
+use etcdr_schemas::{NoProgress, Progress};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
 use crate::{details, output};
@@ -16,7 +16,7 @@ use crate::{details, output};
 /// `quiet` is set.
 pub(crate) fn for_stderr(quiet: bool) -> Arc<dyn Progress> {
     if quiet {
-        Arc::new(Hidden)
+        Arc::new(NoProgress)
     } else if std::io::stderr().is_terminal() {
         Arc::new(BarProgress::default())
     } else {
@@ -56,7 +56,7 @@ impl Progress for BarProgress {
 
     fn end(&self) {
         if let Some(bar) = self.current.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            if !details::are_shown() {
+            if !details::are_enabled() {
                 return bar.finish_and_clear();
             }
 
@@ -124,16 +124,20 @@ impl Progress for LineProgress {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let line =
             current.as_mut().and_then(|stage| stage.advance(bytes, stage.started_at.elapsed()));
-        line.iter().for_each(output::say);
+        line.iter().for_each(output::print_stderr);
     }
 
     fn end(&self) {
         let stage = self.current.lock().unwrap_or_else(PoisonError::into_inner).take();
         let is_shown =
-            |stage: &Stage| details::are_shown() || stage.started_at.elapsed() >= PRINT_INTERVAL;
+            |stage: &Stage| details::are_enabled() || stage.started_at.elapsed() >= PRINT_INTERVAL;
         if let Some(stage) = stage.filter(is_shown) {
             let seconds = stage.started_at.elapsed().as_secs_f64();
-            output::say(format!("{}: {} in {seconds:.1} s", stage.name, HumanBytes(stage.bytes)));
+            output::print_stderr(format!(
+                "{}: {} in {seconds:.1} s",
+                stage.name,
+                HumanBytes(stage.bytes)
+            ));
         }
     }
 }

@@ -18,24 +18,31 @@ const MAX_IDS_PER_COMMAND: usize = 20;
 
 /// Lists the snapshots of `cluster` in the secondary repositories. Returns nothing if the user
 /// chose a repository, or if the repository contains external snapshots.
-pub(crate) async fn snapshots(global: &Global, cluster: &ClusterName) -> Vec<SecondarySnapshots> {
-    if global.has_typed_repository() || global.settings.config.repository.has_files() {
+pub(crate) async fn list_secondary_snapshots(
+    global: &Global,
+    cluster: &ClusterName,
+) -> Vec<SecondarySnapshots> {
+    if global.has_explicit_repository() || global.settings.config.repository.has_files() {
         return Vec::new();
     }
 
     let (snapshots, notes) = replicas::snapshots(&global.settings, cluster, context::now()).await;
-    output::notices(&notes, global.quiet);
+    output::print_notices(&notes, global.quiet);
     snapshots
 }
 
 /// Adds advice to `error` that names the replicas containing the snapshot, and the command to use
 /// each one. Errors that another repository would not fix are returned unchanged.
-pub(crate) async fn advised(global: &Global, name: &SnapshotName, error: Failure) -> Failure {
-    let report = exit::explain(&error, &[]);
+pub(crate) async fn with_replica_hint(
+    global: &Global,
+    name: &SnapshotName,
+    error: Failure,
+) -> Failure {
+    let report = exit::build_error_report(&error, &[]);
     let recoverable_codes =
         [ExitCode::Failed, ExitCode::RepositoryMissing, ExitCode::Damaged, ExitCode::NotCovered];
     let code = recoverable_codes.into_iter().find(|code| *code as u8 == report.exit_code);
-    let Some(code) = code.filter(|_| exit::is_of_repository(&error)) else { return error };
+    let Some(code) = code.filter(|_| exit::is_repository_failure(&error)) else { return error };
 
     let mut advice = replica_suggestions(global, name).await;
     if code == ExitCode::Damaged && *name == SnapshotName::latest() {
@@ -56,13 +63,13 @@ pub(crate) async fn advised(global: &Global, name: &SnapshotName, error: Failure
 
 /// Returns one message for each replica that contains some of the `damaged` snapshots, with the
 /// command that repairs them.
-pub(crate) async fn mending(global: &Global, damaged: &[SnapshotId]) -> Vec<Message> {
+pub(crate) async fn repair_advice(global: &Global, damaged: &[SnapshotId]) -> Vec<Message> {
     if damaged.is_empty() {
         return Vec::new();
     }
 
-    let destination = global.settings.config.repository.called();
-    let copies = replicas::holding(&global.settings, damaged).await;
+    let destination = global.settings.config.repository.display_name();
+    let copies = replicas::replicas_containing(&global.settings, damaged).await;
     let messages = copies.iter().map(|(repository, ids)| {
         let listed_ids = ids.iter().take(MAX_IDS_PER_COMMAND);
         let mut command = listed_ids
@@ -92,7 +99,7 @@ pub(crate) async fn mending(global: &Global, damaged: &[SnapshotId]) -> Vec<Mess
 /// Returns one message for each replica that contains the snapshot `name`, with the command line
 /// that uses that replica.
 async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Message> {
-    let candidates = replicas::look(&global.settings, name, context::now()).await;
+    let candidates = replicas::find_replicas(&global.settings, name, context::now()).await;
     let messages = candidates.iter().map(|replica| {
         let command = rewrite_command_line(
             std::env::args_os().skip(1),

@@ -35,7 +35,7 @@ impl MomentFlags {
 ///
 /// An existing path takes precedence over a snapshot name. The exception is a directory with a
 /// relative snapshot name, such as `latest`, that is not an etcd data directory.
-pub(crate) fn reference(global: &Global, argument: &Path) -> Result<Reference> {
+pub(crate) fn parse_reference(global: &Global, argument: &Path) -> Result<Reference> {
     let text = argument.to_string_lossy();
     let is_relative_name = || text.parse().is_ok_and(|name: SnapshotName| name.is_relative());
     let is_unrelated_directory =
@@ -45,7 +45,7 @@ pub(crate) fn reference(global: &Global, argument: &Path) -> Result<Reference> {
     }
 
     // In a `files+` repository, the relative path of a file is a name too.
-    let name = times::name(&text);
+    let name = times::parse_snapshot_name(&text);
     let is_name = match &name {
         Ok(name) => !name.is_file_name() || global.settings.config.repository.has_files(),
         Err(_) => !text.contains('/'),
@@ -58,7 +58,7 @@ pub(crate) fn reference(global: &Global, argument: &Path) -> Result<Reference> {
 }
 
 /// A value returned by the resolver, whose notices have already been printed.
-pub(crate) struct Resolved<T> {
+pub(crate) struct LookupResult<T> {
     /// The resolved name or source.
     pub(crate) value: T,
     /// The command's options, switched to the repository that contains the value.
@@ -67,10 +67,10 @@ pub(crate) struct Resolved<T> {
     pub(crate) notices: Vec<Notice>,
 }
 
-impl<T> Resolved<T> {
+impl<T> LookupResult<T> {
     /// Returns the exit code that the notices imply for a command that otherwise succeeded. Does
     /// not apply to restores.
-    pub(crate) fn code(&self) -> ExitCode {
+    pub(crate) fn exit_code(&self) -> ExitCode {
         exit_code::of_resolution(&self.notices)
     }
 }
@@ -86,7 +86,7 @@ impl<'a> Lookup<'a> {
     /// Creates a lookup for a read-only command. It searches every repository, unless the user
     /// chose one.
     pub(crate) fn new(global: &'a Global, flags: MomentFlags) -> Self {
-        let scope = if global.has_typed_repository() {
+        let scope = if global.has_explicit_repository() {
             Scope::OneRepository
         } else {
             Scope::AllRepositories
@@ -111,21 +111,22 @@ impl<'a> Lookup<'a> {
     }
 
     /// Selects the repository for `name`, and returns the name to resolve in that repository.
-    pub(crate) async fn select(&self, name: &SnapshotName) -> Result<Resolved<SnapshotName>> {
+    pub(crate) async fn select(&self, name: &SnapshotName) -> Result<LookupResult<SnapshotName>> {
         let selection = self.resolver.select(name).await;
-        output::notices(&selection.notices, self.global.quiet);
+        output::print_notices(&selection.notices, self.global.quiet);
 
-        let global = self.global.switched_to(selection.secondary)?;
-        Ok(Resolved { value: selection.name, global, notices: selection.notices })
+        let global = self.global.with_repository(selection.secondary)?;
+        Ok(LookupResult { value: selection.name, global, notices: selection.notices })
     }
 
     /// Resolves a reference. For a point in time, the database is not built.
     pub(crate) async fn find(
         &self,
         reference: &Reference,
-    ) -> Result<Resolved<Source<FoundMoment>>> {
-        self.check(reference)?;
-        let resolved = self.report(reference, self.resolver.find(reference).await).await?;
+    ) -> Result<LookupResult<Source<FoundMoment>>> {
+        self.require_repository(reference)?;
+        let resolved =
+            self.report_resolution(reference, self.resolver.find(reference).await).await?;
         cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)
     }
@@ -136,21 +137,22 @@ impl<'a> Lookup<'a> {
         &self,
         reference: &Reference,
         file: &MakeFile<'_>,
-    ) -> Result<Resolved<Source<BuiltMoment>>> {
-        self.check(reference)?;
+    ) -> Result<LookupResult<Source<BuiltMoment>>> {
+        self.require_repository(reference)?;
         let options =
             BuildOptions { history: History::All, file, progress: &self.resolver.progress };
-        let resolved =
-            self.report(reference, self.resolver.build(reference, options).await).await?;
+        let resolved = self
+            .report_resolution(reference, self.resolver.build(reference, options).await)
+            .await?;
         cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)
     }
 
     /// Returns a usage error if `reference` is a snapshot name and no repository is configured.
-    pub(crate) fn check(&self, reference: &Reference) -> Result<()> {
+    pub(crate) fn require_repository(&self, reference: &Reference) -> Result<()> {
         match reference {
-            Reference::Name(_) if !self.global.names_repository() => {
-                self.global.location().map(drop)
+            Reference::Name(_) if !self.global.has_repository() => {
+                self.global.repository_location().map(drop)
             }
             _ => Ok(()),
         }
@@ -158,18 +160,18 @@ impl<'a> Lookup<'a> {
 
     /// Prints the notices of a resolution and returns its result. An error is extended with advice
     /// about other repositories that contain the snapshot.
-    pub(crate) async fn report<T>(
+    pub(crate) async fn report_resolution<T>(
         &self,
         reference: &Reference,
         Resolution { result, secondary, notices }: Resolution<T>,
-    ) -> Result<Resolved<T>> {
-        output::notices(&notices, self.global.quiet);
-        let global = self.global.switched_to(secondary)?;
+    ) -> Result<LookupResult<T>> {
+        output::print_notices(&notices, self.global.quiet);
+        let global = self.global.with_repository(secondary)?;
 
         match (result, reference) {
-            (Ok(value), _) => Ok(Resolved { value, global, notices }),
+            (Ok(value), _) => Ok(LookupResult { value, global, notices }),
             (Err(error), Reference::Name(name)) => {
-                Err(replicas::advised(&global, name, error.into()).await)
+                Err(replicas::with_replica_hint(&global, name, error.into()).await)
             }
             (Err(error), Reference::Path(_)) => Err(error.into()),
         }
@@ -178,7 +180,7 @@ impl<'a> Lookup<'a> {
 
 /// Finds a snapshot in `repository` only, for a command that modifies it or copies from it. Returns
 /// the snapshot ID and the exit code that the notices imply.
-pub(crate) async fn snapshot_in(
+pub(crate) async fn find_snapshot_in(
     global: &Global,
     repository: &Repository,
     name: &SnapshotName,
@@ -186,27 +188,28 @@ pub(crate) async fn snapshot_in(
     let identities = Identities::none();
     let mut notices = Vec::new();
     let result =
-        resolve::find_snapshot(&finder(global, repository, &identities), name, &mut notices).await;
-    output::notices(&notices, global.quiet);
+        resolve::find_snapshot(&new_finder(global, repository, &identities), name, &mut notices)
+            .await;
+    output::print_notices(&notices, global.quiet);
 
     let snapshot = result?;
-    name_cache::note_snapshots(global, snapshot.listing.ids);
+    name_cache::record_snapshots(global, snapshot.listing.ids);
     Ok((snapshot.id, exit_code::of_notices(&notices)))
 }
 
 /// Returns a finder that checks the repository against this host's local state.
-pub(crate) fn finder<'a>(
+pub(crate) fn new_finder<'a>(
     global: &'a Global,
     repository: &'a Repository,
     identities: &'a Identities,
 ) -> Finder<'a> {
     let finder = Finder::new(repository, &global.cluster, identities, context::now());
-    finder.with_memory(Memory::of(&global.settings))
+    finder.with_memory(Memory::from_settings(&global.settings))
 }
 
 /// Caches the listed snapshot IDs for shell completion.
 fn cache_snapshot_ids<P>(global: &Global, source: &Source<P>) {
     if let Source::Snapshot(_, snapshot) = source {
-        name_cache::note_snapshots(global, snapshot.listing.ids.clone());
+        name_cache::record_snapshots(global, snapshot.listing.ids.clone());
     }
 }

@@ -1,4 +1,4 @@
-//! Re-executes etcdr in the same process, with glibc allocator settings and [`corrected`]
+//! Re-executes etcdr in the same process, with glibc allocator settings and [`trimmed_variables`]
 //! environment variables.
 //!
 //! The allocator settings make glibc return freed memory to the operating system. By default, glibc
@@ -30,7 +30,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 
-use crate::environment::corrected;
+use crate::environment::trimmed_variables;
 use crate::signals;
 
 /// The environment variables that tune glibc's allocator.
@@ -46,16 +46,16 @@ const ALLOCATOR_SETTINGS: [(&str, &str); 2] =
 /// The allocator settings are skipped if either variable is already set. This function returns if
 /// the environment needs no changes, or if re-executing fails, for example because `/proc` is not
 /// mounted. After a failure, the process retains more memory, and untrimmed variables are rejected.
-pub(crate) fn with_usable_environment() {
+pub(crate) fn reexec_with_tuned_environment() {
     // After re-executing, the environment needs no changes, so this happens at most once.
     let is_allocator_configured =
         ALLOCATOR_SETTINGS.iter().any(|(name, _)| std::env::var_os(name).is_some());
     let settings = if is_allocator_configured { &[][..] } else { &ALLOCATOR_SETTINGS };
-    let corrections = corrected();
+    let corrections = trimmed_variables();
     if is_allocator_configured && corrections.is_empty() {
         // Catch signals as early as possible, because a supervisor that is told to stop must also
         // stop its etcd.
-        return signals::catch();
+        return signals::install_handlers();
     }
 
     let Ok(program) = std::env::current_exe() else { return };
@@ -72,13 +72,13 @@ pub(crate) fn with_usable_environment() {
 
 /// Returns the name that this binary was invoked with (`argv[0]`). An upgrade may have replaced
 /// that file since.
-pub(crate) fn program() -> OsString {
+pub(crate) fn invoked_program() -> OsString {
     std::env::args_os().next().unwrap_or_default()
 }
 
 /// Replaces this process with the currently installed binary, using the same arguments. Returns
 /// only on failure.
 #[expect(clippy::disallowed_methods, reason = "it takes this process's place and starts none")]
-pub(crate) fn with_new_program() -> io::Error {
-    std::process::Command::new(program()).args(std::env::args_os().skip(1)).exec()
+pub(crate) fn exec_installed_binary() -> io::Error {
+    std::process::Command::new(invoked_program()).args(std::env::args_os().skip(1)).exec()
 }

@@ -15,7 +15,7 @@ pub(crate) fn file_in(directory: &Path) -> Result<OutFile, Error> {
 }
 
 /// Creates a temporary file in the system's temporary directory.
-pub(crate) fn temporary() -> Result<OutFile, Error> {
+pub(crate) fn file_in_temp_dir() -> Result<OutFile, Error> {
     file_in(&std::env::temp_dir())
 }
 
@@ -23,12 +23,12 @@ pub(crate) fn temporary() -> Result<OutFile, Error> {
 /// restore can use the file without copying it. If `data_dir` is `None`, uses the system's
 /// temporary directory.
 pub(crate) fn file_near(data_dir: Option<&Path>) -> Result<OutFile, Error> {
-    let Some(data_dir) = data_dir else { return temporary() };
+    let Some(data_dir) = data_dir else { return file_in_temp_dir() };
     let existing_dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
 
     // Prefer an unnamed file, because the data directory may be a mount point and must still look
     // empty.
-    if let Some(file) = OutFile::unseen(&existing_dir.join("moment"))? {
+    if let Some(file) = OutFile::create_unnamed(&existing_dir.join("moment"))? {
         return Ok(file.with_write_behind()?);
     }
 

@@ -9,8 +9,8 @@ use etcdr_schemas::report::ClusterFailure;
 use etcdr_schemas::{ClusterName, ExitCode, Sha256Digest};
 
 use crate::failure::{Failure, Result};
-use crate::files::Files;
-use crate::options::{Global, duration};
+use crate::files::ExternalSnapshots;
+use crate::options::{Global, parse_duration};
 use crate::{context, environment, exit, output};
 
 /// The environment variable in which Kubernetes passes each pod of an Indexed Job its index.
@@ -34,7 +34,7 @@ pub(crate) struct ClusterFlags {
 pub(crate) struct RepeatFlag {
     /// With --shard, skip clusters whose report is newer than this, so that a restarted shard does
     /// not repeat work
-    #[arg(long, value_name = "TIME", requires = "shard", value_parser = duration)]
+    #[arg(long, value_name = "TIME", requires = "shard", value_parser = parse_duration)]
     #[arg(default_value = "12h")]
     repeat_after: Duration,
 }
@@ -42,7 +42,7 @@ pub(crate) struct RepeatFlag {
 impl RepeatFlag {
     /// Returns `true` if a report from `written_at` is recent enough to skip its cluster. A report
     /// dated in the future is not.
-    pub(crate) fn counts(self, written_at: DateTime<Utc>) -> bool {
+    pub(crate) fn is_recent(self, written_at: DateTime<Utc>) -> bool {
         (context::now() - written_at).to_std().is_ok_and(|age| age < self.repeat_after)
     }
 }
@@ -86,14 +86,14 @@ impl Shard {
 impl ClusterFlags {
     /// Lists the clusters to process. `files` must be set if the repository contains external
     /// snapshots.
-    pub(crate) async fn list(
+    pub(crate) async fn list_clusters(
         self,
         global: &Global,
-        files: Option<&Files<'_>>,
+        files: Option<&ExternalSnapshots<'_>>,
     ) -> Result<Vec<ClusterName>> {
         let mut clusters = match files {
             Some(files) => files.repository.clusters().await?,
-            None => global.open().await?.clusters().await?,
+            None => global.open_repository().await?.clusters().await?,
         };
 
         if let Some(shard @ Shard { index, count }) = self.shard {
@@ -101,7 +101,10 @@ impl ClusterFlags {
             clusters.retain(|cluster| shard.contains(cluster));
             if !global.quiet {
                 let total = counted(total, "cluster");
-                output::say(format!("shard {index}/{count} has {} of {total}", clusters.len()));
+                output::print_stderr(format!(
+                    "shard {index}/{count} has {} of {total}",
+                    clusters.len()
+                ));
             }
         }
 
@@ -110,38 +113,38 @@ impl ClusterFlags {
 
     /// Returns `true` if this run is shard 0 or is not sharded. That run also handles objects that
     /// belong to no cluster.
-    pub(crate) fn is_first(self) -> bool {
+    pub(crate) fn is_first_shard(self) -> bool {
         self.shard.is_none_or(|shard| shard.index == 0)
     }
 }
 
 /// The results of the clusters processed so far. A failure in one cluster does not stop the others.
 #[derive(Debug, Default)]
-pub(crate) struct Outcomes {
+pub(crate) struct ClusterOutcomes {
     /// The exit code of each cluster.
     pub(crate) codes: Vec<ExitCode>,
     /// The clusters that failed, with their error messages.
     pub(crate) failures: Vec<ClusterFailure>,
 }
 
-impl Outcomes {
+impl ClusterOutcomes {
     /// Records and prints the error of one cluster. An error that affects all clusters is returned
     /// instead.
-    pub(crate) fn fail(&mut self, cluster: ClusterName, error: Failure) -> Result<()> {
-        match exit::code(&error) {
+    pub(crate) fn record_failure(&mut self, cluster: ClusterName, error: Failure) -> Result<()> {
+        match exit::code_for_error(&error) {
             ExitCode::Interrupted | ExitCode::Usage | ExitCode::Config => return Err(error),
             code => self.codes.push(code),
         }
 
-        let report = exit::explain(&error, &[]);
-        output::say(format!("error: {cluster}: {}", report.error));
-        output::say(format!(" next: {}", report.next));
+        let report = exit::build_error_report(&error, &[]);
+        output::print_stderr(format!("error: {cluster}: {}", report.error));
+        output::print_stderr(format!(" next: {}", report.next));
         self.failures.push(ClusterFailure { cluster, error: report.error });
         Ok(())
     }
 
     /// Returns the most severe exit code of all clusters.
-    pub(crate) fn code(&self) -> ExitCode {
+    pub(crate) fn exit_code(&self) -> ExitCode {
         exit_code::most_severe(&self.codes)
     }
 }

@@ -19,8 +19,8 @@ pub(crate) struct ShortIds {
 
 impl ShortIds {
     /// Collects the IDs of a table. They are abbreviated only if the table has a width limit.
-    pub(crate) fn of<'a>(ids: impl Iterator<Item = &'a SnapshotId>) -> Self {
-        Self::with_abbreviation(ids, table::width().is_some())
+    pub(crate) fn new<'a>(ids: impl Iterator<Item = &'a SnapshotId>) -> Self {
+        Self::with_abbreviation(ids, table::max_width().is_some())
     }
 
     fn with_abbreviation<'a>(ids: impl Iterator<Item = &'a SnapshotId>, abbreviate: bool) -> Self {
@@ -35,7 +35,7 @@ impl ShortIds {
     }
 
     /// Returns the abbreviation of `id`, or the full ID if the abbreviation would be ambiguous.
-    pub(crate) fn shown(&self, id: &SnapshotId) -> String {
+    pub(crate) fn abbreviate(&self, id: &SnapshotId) -> String {
         let short = format!("{:08x}", id.nonce());
         // A nonce that has only digits could also match a date or part of a revision.
         let is_numeric = short.bytes().all(|byte| byte.is_ascii_digit());
@@ -66,11 +66,11 @@ mod tests {
         let ids: Vec<SnapshotId> = full_ids.iter().map(|id| id.parse().unwrap()).collect();
 
         let short = ShortIds::with_abbreviation(ids.iter(), true);
-        let shown: Vec<_> = ids.iter().map(|id| short.shown(id)).collect();
+        let shown: Vec<_> = ids.iter().map(|id| short.abbreviate(id)).collect();
         assert_eq!(
             shown,
             ["1a2b3c4d", full_ids[1], full_ids[2], "77777777", full_ids[4], full_ids[5]]
         );
-        assert_eq!(ShortIds::with_abbreviation(ids.iter(), false).shown(&ids[0]), full_ids[0]);
+        assert_eq!(ShortIds::with_abbreviation(ids.iter(), false).abbreviate(&ids[0]), full_ids[0]);
     }
 }

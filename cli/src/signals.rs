@@ -16,13 +16,13 @@ use tokio::time::timeout;
 const EXIT_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The grace period that a command may request to save its results. It is part of [`EXIT_TIMEOUT`].
-pub(crate) const WIND_UP: Duration = Duration::from_millis(700);
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_millis(700);
 
 /// The time that a newly started command has to register its SIGHUP listener.
 const HANGUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Installed signal handlers. Signals are queued instead of terminating the process, until [`obey`]
-/// starts to process them.
+/// Installed signal handlers. Signals are queued instead of terminating the process, until
+/// [`spawn_listener`] starts to process them.
 pub(crate) struct SignalHandlers {
     runtime: Runtime,
     signals: SignalStreams,
@@ -31,8 +31,9 @@ pub(crate) struct SignalHandlers {
 /// The handlers that were installed before the command line was parsed.
 static EARLY_HANDLERS: Mutex<Option<SignalHandlers>> = Mutex::new(None);
 
-/// Installs the signal handlers early. If this fails, [`obey`] tries again and returns the error.
-pub(crate) fn catch() {
+/// Installs the signal handlers early. If this fails, [`spawn_listener`] tries again and returns
+/// the error.
+pub(crate) fn install_handlers() {
     *EARLY_HANDLERS.lock().unwrap_or_else(PoisonError::into_inner) = SignalHandlers::new().ok();
 }
 
@@ -40,7 +41,10 @@ pub(crate) fn catch() {
 ///
 /// The thread calls `exit_process` after [`EXIT_TIMEOUT`] or on a second signal. An agent shuts
 /// down on its own, and gets its configured grace period instead.
-pub(crate) fn obey(stop: StopFlag, exit_process: impl FnOnce() + Send + 'static) -> io::Result<()> {
+pub(crate) fn spawn_listener(
+    stop: StopFlag,
+    exit_process: impl FnOnce() + Send + 'static,
+) -> io::Result<()> {
     let handlers = EARLY_HANDLERS.lock().unwrap_or_else(PoisonError::into_inner).take();
     let SignalHandlers { runtime, mut signals } = handlers.map_or_else(SignalHandlers::new, Ok)?;
 
@@ -53,7 +57,7 @@ pub(crate) fn obey(stop: StopFlag, exit_process: impl FnOnce() + Send + 'static)
             // The timeout is recomputed, because a command that has just started may request its
             // grace period after the signal arrives.
             let exit_timeout =
-                || stop.grace().map_or(EXIT_TIMEOUT, |grace| grace + (EXIT_TIMEOUT - WIND_UP));
+                || stop.grace().map_or(EXIT_TIMEOUT, |grace| grace + (EXIT_TIMEOUT - GRACE_PERIOD));
             while let Some(remaining) = exit_timeout().checked_sub(raised_at.elapsed())
                 && timeout(remaining.min(EXIT_TIMEOUT), signals.wait_for_stop(&stop)).await.is_err()
             {

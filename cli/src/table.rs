@@ -17,13 +17,13 @@ static IS_WIDE: AtomicBool = AtomicBool::new(false);
 
 /// Disables the width limit for the rest of the process, so that tables are complete, as they are
 /// in a pipe.
-pub(crate) fn widen() {
+pub(crate) fn disable_width_limit() {
     IS_WIDE.store(true, Ordering::Relaxed);
 }
 
 /// Returns the maximum table width: `COLUMNS` if it is exported, or else the width of the terminal
 /// on stdout. Returns `None` if neither is available or `--wide` is set.
-pub(crate) fn width() -> Option<usize> {
+pub(crate) fn max_width() -> Option<usize> {
     if IS_WIDE.load(Ordering::Relaxed) {
         return None;
     }
@@ -40,7 +40,7 @@ const MIN_WRAP_WIDTH: usize = 16;
 
 /// Renders a table that fits `width` if possible, first by dropping columns and then by wrapping
 /// the last column.
-pub(crate) fn fitting<const N: usize>(
+pub(crate) fn render<const N: usize>(
     columns: [Column<'_>; N],
     rows: &[[String; N]],
     width: Option<usize>,
@@ -77,7 +77,7 @@ pub(crate) fn fitting<const N: usize>(
     let render_cell = |row: &[String; N], index: usize| {
         let text = row.get(index).map(|text| escape(text).into_owned()).unwrap_or_default();
         match wrap_width {
-            Some(width) if index == last => text_wrap::wrapped(&text, width, width).join("\n"),
+            Some(width) if index == last => text_wrap::wrap_words(&text, width, width).join("\n"),
             _ => text,
         }
     };
@@ -117,7 +117,7 @@ mod tests {
             (Some(5), &["ID", "REMARKS"]),
         ];
         for (width, titles) in cases {
-            let text = fitting(columns, &rows, width);
+            let text = render(columns, &rows, width);
             let header: Vec<&str> =
                 text.lines().next().unwrap_or_default().split_whitespace().collect();
             assert_eq!(header, titles, "{width:?}\n{text}");
@@ -130,7 +130,7 @@ mod tests {
     fn long_last_column_is_wrapped() {
         let rows =
             [["a".to_owned(), "newest of day 2026-11-22; newest of week 2026-W47".to_owned()]];
-        let text = fitting([("ID", 0), ("WHY", 0)], &rows, Some(30));
+        let text = render([("ID", 0), ("WHY", 0)], &rows, Some(30));
         assert!(text.lines().all(|line| line.chars().count() <= 30), "{text}");
         assert_eq!(text.split_whitespace().count(), 2 + 1 + 8, "{text}");
     }

@@ -15,19 +15,19 @@ const MAX_LABEL_LEN: usize = 9;
 
 /// Wraps `line` to the width of the terminal on stdout, and indents continuation lines by `indent`
 /// columns.
-pub(crate) fn hanging(line: &str, indent: usize) -> String {
+pub(crate) fn wrap_indented(line: &str, indent: usize) -> String {
     let size = tcgetwinsize(io::stdout()).ok();
     wrap_with_indent(line, size.map(|size| usize::from(size.ws_col)), indent)
 }
 
 /// Wraps `line` for stdout, and aligns continuation lines with the text after a label such as
 /// `next:`.
-pub(crate) fn labelled(line: &str) -> String {
-    hanging(line, label_width(line))
+pub(crate) fn wrap_labeled(line: &str) -> String {
+    wrap_indented(line, label_width(line))
 }
 
 /// Wraps each line of `text` to the width of the terminal on stderr.
-pub(crate) fn for_stderr(text: &str) -> String {
+pub(crate) fn wrap_for_stderr(text: &str) -> String {
     let Ok(size) = tcgetwinsize(io::stderr()) else { return text.to_owned() };
     let width = Some(usize::from(size.ws_col));
     let lines = text.lines().map(|line| wrap_with_indent(line, width, label_width(line)));
@@ -52,7 +52,7 @@ fn wrap_with_indent(line: &str, width: Option<usize>, indent: usize) -> String {
     };
     let indent = if indent * 2 > width { 0 } else { indent };
 
-    let mut lines = wrapped(line, width, width - indent).into_iter();
+    let mut lines = wrap_words(line, width, width - indent).into_iter();
     let first = lines.next().unwrap_or_default();
     lines.fold(first, |text, line| format!("{text}\n{:indent$}{line}", ""))
 }
@@ -61,7 +61,7 @@ fn wrap_with_indent(line: &str, width: Option<usize>, indent: usize) -> String {
 /// for the others.
 ///
 /// Text in backticks and words that are longer than a line are never split.
-pub(crate) fn wrapped(text: &str, first_width: usize, rest_width: usize) -> Vec<String> {
+pub(crate) fn wrap_words(text: &str, first_width: usize, rest_width: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut line = String::new();
 

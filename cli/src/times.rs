@@ -11,7 +11,7 @@ use clap::builder::ValueParser;
 use clap::{Arg, Command, value_parser};
 use etcdr_repository::{Error, SnapshotName, names};
 use etcdr_schemas::NoticeKind;
-use etcdr_schemas::units::{Shown, Span, Zone};
+use etcdr_schemas::units::{LocalTimeMapping, Span, Zone};
 
 use crate::{context, environment, output};
 
@@ -20,17 +20,17 @@ const TIME_FORMAT_HINT: &str = "expected a time such as 02:41, 5m (ago), 2026-11
 
 /// Installs the parsers from this module on every snapshot name and time argument of `command` and
 /// its subcommands.
-pub(crate) fn everywhere(command: Command) -> Command {
+pub(crate) fn install_parsers(command: Command) -> Command {
     let set_parser = |arg: Arg| match &arg {
-        _ if is_name(&arg) => arg.value_parser(name),
-        _ if has_value_type(&arg, value_parser!(DateTime<Utc>)) => arg.value_parser(time),
+        _ if is_snapshot_name_arg(&arg) => arg.value_parser(parse_snapshot_name),
+        _ if has_value_type(&arg, value_parser!(DateTime<Utc>)) => arg.value_parser(parse_time),
         _ => arg,
     };
-    command.mut_args(set_parser).mut_subcommands(everywhere)
+    command.mut_args(set_parser).mut_subcommands(install_parsers)
 }
 
 /// Returns `true` if `arg` takes the name of a snapshot or a point in time.
-pub(crate) fn is_name(arg: &Arg) -> bool {
+pub(crate) fn is_snapshot_name_arg(arg: &Arg) -> bool {
     has_value_type(arg, value_parser!(SnapshotName))
 }
 
@@ -40,18 +40,18 @@ fn has_value_type(arg: &Arg, parser: impl Into<ValueParser>) -> bool {
 }
 
 /// Parses the name of a snapshot or a point in time.
-pub(crate) fn name(text: &str) -> Result<SnapshotName, Error> {
-    SnapshotName::parse_with_file_names(text, time)
+pub(crate) fn parse_snapshot_name(text: &str) -> Result<SnapshotName, Error> {
+    SnapshotName::parse_with_file_names(text, parse_time)
 }
 
 /// Parses a time. Unless the input is an exact timestamp, prints a note with its interpretation.
-pub(crate) fn time(text: &str) -> Result<DateTime<Utc>, String> {
+pub(crate) fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
     parse_and_report(text, context::now())
 }
 
 /// Parses the end of a period that starts at `from`. A time of day refers to its first occurrence
 /// at or after `from`.
-pub(crate) fn end(text: &str, from: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
+pub(crate) fn parse_end_time(text: &str, from: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
     let is_time_of_day = parse_time_of_day(split_offset(text.trim_start_matches('@')).0).is_some();
     let end_of_first_day = from.checked_add_signed(TimeDelta::days(1) - TimeDelta::milliseconds(1));
     parse_and_report(text, end_of_first_day.filter(|_| is_time_of_day).unwrap_or_else(context::now))
@@ -78,7 +78,7 @@ fn parse_and_report(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, Str
             local.format(" (%Y-%m-%d %H:%M:%S %:z local time)").to_string()
         };
         let utc = instant.format("%Y-%m-%d %H:%M:%S%.f UTC");
-        output::notice(
+        output::print_notice(
             &NoticeKind::TimeResolved.with(format!("interpreting {text} as {utc}{local_suffix}")),
         );
     }
@@ -121,10 +121,10 @@ impl InputZone {
         match self {
             Self::System => instants_in(&Local, local),
             Self::Offset(offset) => instants_in(offset, local),
-            Self::Named(zone) => match zone.moments(local) {
-                Some(Shown::Once(instant)) => vec![instant],
-                Some(Shown::Twice(first, second)) => vec![first, second],
-                Some(Shown::Never(_)) | None => Vec::new(),
+            Self::Named(zone) => match zone.resolve_local_time(local) {
+                Some(LocalTimeMapping::Once(instant)) => vec![instant],
+                Some(LocalTimeMapping::Twice(first, second)) => vec![first, second],
+                Some(LocalTimeMapping::Never(_)) | None => Vec::new(),
             },
         }
     }
@@ -153,7 +153,7 @@ fn resolve_time(
         days.map(past_instants).find(|instants| !instants.is_empty()).unwrap_or_default()
     } else if let Ok(day) = rest.parse::<NaiveDate>() {
         zone.instants_at(day.into())
-    } else if let Some(instant) = names::time_of(rest) {
+    } else if let Some(instant) = names::parse_datetime(rest) {
         explicit_zone.as_ref().map_or(vec![instant], |zone| zone.instants_at(instant.naive_utc()))
     } else {
         parse_duration_ago(text).and_then(|ago| now.checked_sub_signed(ago)).into_iter().collect()

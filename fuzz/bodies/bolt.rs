@@ -9,7 +9,7 @@ use etcdr_restore_engine::inspect::{self, Options};
 use etcdr_restore_engine::scan::key_space;
 use etcdr_restore_engine::semantic::examine;
 use etcdr_restore_engine::status::status;
-use etcdr_schemas::Hidden;
+use etcdr_schemas::NoProgress;
 use etcdr_schemas::report::Severity;
 use etcdr_schemas::report::inspect::Form;
 
@@ -19,7 +19,14 @@ pub(crate) fn run(data: &[u8]) {
     let options = Options { meta: None, prefix_depth: 2, top: 10 };
     let inspect_with = |options| {
         let form = Form::RawDatabase;
-        inspect::database("x".into(), form, data, inspect::disk_damage, options, &Hidden)
+        inspect::database(
+            "x".into(),
+            form,
+            data,
+            inspect::is_bad_sector_error,
+            options,
+            &NoProgress,
+        )
     };
     let report = inspect_with(options).expect("inspecting ends in a report");
     let _ = inspect_with(Options { meta: Some(1), ..options });
@@ -29,7 +36,7 @@ pub(crate) fn run(data: &[u8]) {
         assert!(!report.ok, "a file that does not open is called sound");
         return;
     };
-    let findings = structure::check(&db, &Hidden).expect("memory does not fail");
+    let findings = structure::check(&db, &NoProgress).expect("memory does not fail");
     let is_corrupt = findings.iter().any(|finding| finding.severity == Severity::Damage);
     assert!(!is_corrupt || !report.ok, "inspect misses what the check finds: {findings:?}");
 
@@ -53,7 +60,7 @@ pub(crate) fn run(data: &[u8]) {
     let _ = facts(&db);
     let _ = key_space(&db, None);
     let _ = status(&db);
-    let examined = examine(data, None, 1, &Hidden).expect("memory does not fail");
+    let examined = examine(data, None, 1, &NoProgress).expect("memory does not fail");
     assert_eq!(examined.structure.is_damaged(), is_corrupt || facts(&db).is_err());
 }
 

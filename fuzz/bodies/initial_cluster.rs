@@ -13,6 +13,6 @@ pub(crate) fn run(data: &[u8]) {
         let _ = NewCluster::new(cluster, "token", &Sha256Digest::of(b""));
     }
     if let Ok(urls) = parse_urls(text) {
-        urls.iter().for_each(|url| assert!(!url.listen().is_empty()));
+        urls.iter().for_each(|url| assert!(!url.listen_url().is_empty()));
     }
 }

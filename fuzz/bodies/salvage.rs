@@ -12,7 +12,7 @@ use etcdr_restore_engine::salvage::{
 };
 use etcdr_restore_engine::wal::survey::Survey;
 use etcdr_restore_engine::wal::{Encoder, RecordKind, SEGMENT_NAME};
-use etcdr_schemas::Hidden;
+use etcdr_schemas::NoProgress;
 use etcdr_schemas::pb::disk::Entry;
 use etcdr_schemas::report::SalvageBase;
 use prost::Message as _;
@@ -25,10 +25,10 @@ pub(crate) fn run(data: &[u8]) {
 
     let path = dir.path().join("db");
     std::fs::write(&path, data).expect("a file");
-    match write_readable_records(&path, Cursor::new(Vec::new()), &Hidden) {
+    match write_readable_records(&path, Cursor::new(Vec::new()), &NoProgress) {
         Ok((out, _)) => {
             let db = Db::open(out.into_inner()).expect("a database");
-            assert_eq!(structure::check(&db, &Hidden).expect("a check"), []);
+            assert_eq!(structure::check(&db, &NoProgress).expect("a check"), []);
         }
         Err(error) => assert!(matches!(error, Error::NotBolt { .. }), "{error}"),
     }
@@ -52,11 +52,11 @@ fn encode_as_wal_segment(mut data: &[u8]) -> Vec<u8> {
 /// Replays a WAL segment onto an empty database, and checks that the result is intact.
 fn check_replay(dir: &Path, segment: &[u8]) {
     std::fs::write(dir.join(SEGMENT_NAME), segment).expect("a file");
-    let wal = Survey::of(dir);
+    let wal = Survey::from_dir(dir);
     let tail = wal.tail(0);
     let empty = Base::empty(dir).expect("an empty database");
     let limits = ReplayLimits { batch: 1 << 16, ..ReplayLimits::default() };
-    let replay = Replay::run(empty, &wal, &tail, limits, dir, &Hidden).expect("a replay");
+    let replay = Replay::run(empty, &wal, &tail, limits, dir, &NoProgress).expect("a replay");
 
     let report = replay.report();
     assert!(report.stop.is_some() || report.last_index.0 == tail.last, "entries were skipped");
@@ -64,13 +64,13 @@ fn check_replay(dir: &Path, segment: &[u8]) {
         return;
     }
 
-    let (out, _) = replay.write(Cursor::new(Vec::new()), &Hidden).expect("a database");
+    let (out, _) = replay.write(Cursor::new(Vec::new()), &NoProgress).expect("a database");
     let path = dir.join("replayed");
     std::fs::write(&path, out.into_inner()).expect("a file");
     let base = Base::open(SalvageBase::Database, &path, dir).expect("a database");
     let mut base = base.expect("a base");
     assert_eq!(base.facts().revision, report.revision);
-    let condition = base.check(&Hidden).expect("a check");
+    let condition = base.check(&NoProgress).expect("a check");
     assert!(!matches!(condition, Condition::Corrupt(_) | Condition::HasHoles(_)), "{condition:?}");
     agreement(&base, &wal).expect("a comparison");
 }

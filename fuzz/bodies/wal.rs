@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use etcdr_restore_engine::wal::Segment;
-use etcdr_restore_engine::wal::{FrameLength, HEADER};
+use etcdr_restore_engine::wal::{FrameLength, LENGTH_FIELD_BYTES};
 use etcdr_schemas::pb::disk::WalRecord;
 use prost::Message;
 
@@ -47,9 +47,10 @@ pub(crate) fn fix(data: &mut Vec<u8>) {
     let mut crc = 0;
     let mut offset = 0;
     loop {
-        let field = data.get(offset..offset + HEADER).and_then(|raw| raw.try_into().ok());
+        let field =
+            data.get(offset..offset + LENGTH_FIELD_BYTES).and_then(|raw| raw.try_into().ok());
         let Some(length) = field.and_then(FrameLength::parse) else { return };
-        let start = offset + HEADER;
+        let start = offset + LENGTH_FIELD_BYTES;
         let record_len = usize::try_from(length.record).unwrap_or(usize::MAX);
         let Some(body) = data.get(start..start.saturating_add(record_len)) else { return };
         let Ok(mut record) = WalRecord::decode(body) else { return };

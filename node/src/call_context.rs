@@ -184,16 +184,14 @@ mod tests {
 
         let empty_user = status_error(Code::InvalidArgument, "etcdserver: user name is empty");
         assert!(
-            empty_user.is_about_identity()
-                && empty_user.is_stale_token()
-                && empty_user.is_permanent()
+            empty_user.is_auth_error() && empty_user.is_stale_token() && empty_user.is_permanent()
         );
 
         let wrong_password = status_error(
             Code::InvalidArgument,
             "etcdserver: authentication failed, invalid user ID or password",
         );
-        assert!(wrong_password.is_about_identity() && !wrong_password.is_stale_token());
+        assert!(wrong_password.is_auth_error() && !wrong_password.is_stale_token());
 
         let compacted = status_error(
             Code::OutOfRange,

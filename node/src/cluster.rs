@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::locate::EtcdBinary;
 use crate::options::ConnectOptions;
-use crate::process::{ChildProcess, ChildStarter, Surroundings};
+use crate::process::{ChildProcess, ChildStarter, SpawnOptions};
 
 /// The number of times that a single member is started before a port conflict is reported.
 const MAX_PORT_ATTEMPTS: u32 = 5;
@@ -158,7 +158,7 @@ impl LocalCluster {
     /// Returns [`Error::Config`] if `index` is out of range.
     pub fn connect_options(&self, index: usize) -> Result<ConnectOptions, Error> {
         let member = self.members.get(index).ok_or_else(|| unknown_member_error(index))?;
-        Ok(self.options.connect.at(&member.client_url))
+        Ok(self.options.connect.with_endpoint(&member.client_url))
     }
 
     /// Connects to a member.
@@ -343,7 +343,7 @@ impl LocalMember {
 async fn probe_reachable(options: &ConnectOptions) -> Result<(), Error> {
     let anonymous = ConnectOptions { user: None, password: None, ..options.clone() };
     match Client::connect(&anonymous).await?.status().await {
-        Err(error) if !error.is_about_identity() => Err(error),
+        Err(error) if !error.is_auth_error() => Err(error),
         _ => Ok(()),
     }
 }
@@ -356,7 +356,7 @@ async fn probe_ready(options: &ConnectOptions) -> Result<(), Error> {
         client.current_revision().await
     };
     match attempt.await {
-        Err(error) if !error.is_about_identity() => Err(error),
+        Err(error) if !error.is_auth_error() => Err(error),
         _ => Ok(()),
     }
 }
@@ -450,12 +450,12 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    fn spawn_options(&self) -> Surroundings {
-        Surroundings {
+    fn spawn_options(&self) -> SpawnOptions {
+        SpawnOptions {
             dir: self.sockets.clone(),
             starter: self.starter.clone(),
             nice: self.nice,
-            ..Surroundings::default()
+            ..SpawnOptions::default()
         }
     }
 }

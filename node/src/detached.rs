@@ -57,9 +57,9 @@ impl MemberStarter {
     }
 }
 
-/// The command line, data directory and environment for starting a [`LastingMember`].
+/// The command line, data directory and environment for starting a [`DetachedMember`].
 #[derive(Debug, Clone)]
-pub struct LastingStart<'a> {
+pub struct DetachedMemberSpec<'a> {
     /// The path of the etcd binary.
     pub etcd: &'a Path,
     /// The arguments to pass to etcd.
@@ -75,7 +75,7 @@ pub struct LastingStart<'a> {
 /// A running etcd member, started by this process or an earlier one. Dropping the handle leaves the
 /// member running.
 #[derive(Debug)]
-pub struct LastingMember {
+pub struct DetachedMember {
     pid: Pid,
     /// The process start time in clock ticks since boot, which is used to detect PID reuse.
     start_time: Option<u64>,
@@ -86,23 +86,23 @@ pub struct LastingMember {
 
 /// The holder of the lock on a data directory.
 #[derive(Debug)]
-pub enum Holder {
-    /// The directory is not locked, so no [`LastingMember`] is using it.
+pub enum DataDirHolder {
+    /// The directory is not locked, so no [`DetachedMember`] is using it.
     Nobody,
-    /// A running [`LastingMember`] holds the lock.
-    Member(Box<LastingMember>),
+    /// A running [`DetachedMember`] holds the lock.
+    Member(Box<DetachedMember>),
     /// The lock is held by a process that cannot be inspected, because it belongs to another user,
     /// container or host.
     Unseen,
 }
 
-impl LastingMember {
+impl DetachedMember {
     /// Locks the data directory and starts a member on it.
     ///
     /// # Errors
     /// Returns [`Error::Run`] if the process cannot be started, and [`Error::System`] if another
     /// etcd holds the lock or the new process cannot be monitored.
-    pub fn start(starter: &MemberStarter, spec: &LastingStart<'_>) -> Result<Self, Error> {
+    pub fn start(starter: &MemberStarter, spec: &DetachedMemberSpec<'_>) -> Result<Self, Error> {
         let on_parent_exit = if spec.stops_with_us { "stop" } else { "run-on" };
         let mut args = vec![starter.subcommand.clone(), std::process::id().to_string().into()];
         args.extend([on_parent_exit.into(), spec.etcd.into()]);
@@ -145,7 +145,7 @@ impl LastingMember {
     }
 
     /// Waits for the member to exit, and returns a description of its exit status.
-    pub async fn ended(&mut self) -> String {
+    pub async fn wait_for_exit(&mut self) -> String {
         match &mut self.child {
             Some(child) => match child.wait().await {
                 Ok(status) => status.to_string(),
@@ -177,9 +177,9 @@ impl LastingMember {
     /// after `grace`.
     pub async fn stop(&mut self, grace: Duration) {
         self.terminate();
-        if tokio::time::timeout(grace, self.ended()).await.is_err() {
+        if tokio::time::timeout(grace, self.wait_for_exit()).await.is_err() {
             self.signal(Signal::KILL);
-            self.ended().await;
+            self.wait_for_exit().await;
         }
     }
 
@@ -189,13 +189,13 @@ impl LastingMember {
     }
 }
 
-impl Holder {
+impl DataDirHolder {
     /// Finds the holder of the lock on `data_dir`.
     ///
     /// # Errors
     /// Returns [`Error::System`] if the lock cannot be tested, typically because the file system
     /// does not support locks.
-    pub fn of(data_dir: &Path) -> Result<Self, Error> {
+    pub fn find(data_dir: &Path) -> Result<Self, Error> {
         let system_error =
             |source| Error::System { action: "cannot lock the data directory", source };
         let dir = match File::open(data_dir) {
@@ -212,7 +212,7 @@ impl Holder {
         let path = data_dir.canonicalize().map_err(system_error)?;
         match other_processes().find(|pid| holds_lock(*pid, &path)) {
             Some(pid) => {
-                LastingMember::from_pid(pid, None).map(|member| Self::Member(Box::new(member)))
+                DetachedMember::from_pid(pid, None).map(|member| Self::Member(Box::new(member)))
             }
             None => Ok(Self::Unseen),
         }

@@ -261,7 +261,7 @@ impl Error {
 
     /// Returns `true` if etcd responded, but could not authenticate or authorize the user.
     #[must_use]
-    pub const fn is_about_identity(&self) -> bool {
+    pub const fn is_auth_error(&self) -> bool {
         matches!(self, Self::Unauthenticated { .. } | Self::Denied { .. })
     }
 
@@ -276,7 +276,7 @@ impl Error {
             Self::Rpc { code: Code::ResourceExhausted, message, .. } => {
                 message.contains("message larger than max")
             }
-            _ => self.is_about_identity(),
+            _ => self.is_auth_error(),
         }
     }
 }

@@ -17,7 +17,7 @@
 //! - [`SnapshotStream`] yields the bytes of a snapshot file. It fails if the stream is truncated,
 //!   stalled or inconsistent.
 //! - [`EtcdBinary`] finds the etcd binaries on this host, and [`LocalCluster`] runs members on new
-//!   or existing data directories. A [`LastingMember`] is a production member, which can outlive
+//!   or existing data directories. A [`DetachedMember`] is a production member, which can outlive
 //!   this process and be adopted by a later one.
 //!
 //! # Invariants
@@ -28,7 +28,7 @@
 //!   the caller can decide whether a retry is useful.
 //! - Certificates are read for each new connection, so rotated files take effect. Passwords and
 //!   tokens are never printed.
-//! - A child process other than a [`LastingMember`] is killed when its handle is dropped. With a
+//! - A child process other than a [`DetachedMember`] is killed when its handle is dropped. With a
 //!   [`ChildStarter`], the child is also killed when this process is killed.
 //! - A child process does not inherit this process's environment, whose `ETCDCTL_*` variables refer
 //!   to the cluster that is being backed up.
@@ -48,6 +48,7 @@
 //! assert!(!error.to_string().contains("secret"));
 //! ```
 
+mod deprecated;
 mod dial;
 mod discovery;
 mod options;
@@ -77,7 +78,9 @@ pub use client::Client;
 pub use client::{HashKvReply, Status};
 pub use cluster::free_urls;
 pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_peer_url};
-pub use detached::{Holder, LastingMember, LastingStart, MemberStarter, become_member};
+pub use detached::{
+    DataDirHolder, DetachedMember, DetachedMemberSpec, MemberStarter, become_member,
+};
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
 pub use host_process::ProcessFilter;
@@ -85,9 +88,9 @@ pub use http::read_v2_root;
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};
 pub use options::ConnectOptions;
-pub use process::OwnProgram;
+pub use process::HelperProcess;
 pub use process::{ChildStarter, become_child};
-pub use process::{ShellOutput, Surroundings, ToolOutput, shell};
+pub use process::{ShellOutput, SpawnOptions, ToolOutput, shell};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
@@ -95,8 +98,14 @@ pub use snapshot::SnapshotStream;
 pub use tls::{client_config, private_key};
 pub use trust::certificate_expires;
 pub use trust::client_cert_verifier as trust_of_clients;
-pub use watch::{Change, Watch, Watched};
+pub use watch::{Change, Watch, WatchEvent};
 pub use writer::GuardedChange;
 pub use writer::Maintenance;
 pub use writer::Membership;
 pub use writer::Writer;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{
+    Holder, LastingMember, LastingStart, OwnProgram, Surroundings, Watched,
+};

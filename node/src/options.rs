@@ -79,7 +79,7 @@ impl ConnectOptions {
 
     /// Returns a copy of these options with a different endpoint, such as another cluster member.
     #[must_use]
-    pub fn at(&self, endpoint: impl Into<String>) -> Self {
+    pub fn with_endpoint(&self, endpoint: impl Into<String>) -> Self {
         Self { endpoint: endpoint.into(), ..self.clone() }
     }
 

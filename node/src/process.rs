@@ -29,7 +29,7 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The working directory, environment and priority of a child process.
 #[derive(Debug, Clone, Default)]
-pub struct Surroundings {
+pub struct SpawnOptions {
     /// The working directory, or `None` to inherit it from this process.
     pub dir: Option<PathBuf>,
     /// The child's environment variables. This process's environment is not inherited.
@@ -57,7 +57,7 @@ pub struct ShellOutput {
 pub async fn shell(
     script: &OsStr,
     environment: &[(OsString, OsString)],
-    options: &Surroundings,
+    options: &SpawnOptions,
     timeout: Duration,
 ) -> Result<ShellOutput, Error> {
     let program = Path::new("/bin/sh");
@@ -140,7 +140,7 @@ impl ChildProcess {
     pub(crate) fn spawn<I, S>(
         program: &Path,
         args: I,
-        options: &Surroundings,
+        options: &SpawnOptions,
     ) -> Result<Self, Error>
     where
         I: IntoIterator<Item = S>,
@@ -219,7 +219,7 @@ impl ChildProcess {
 }
 
 /// Builds a command with the starter, working directory and environment from `options`.
-fn command_with_options<I, S>(options: &Surroundings, program: &Path, args: I) -> Command
+fn command_with_options<I, S>(options: &SpawnOptions, program: &Path, args: I) -> Command
 where
     I: IntoIterator<Item = S>,
     S: AsRef<OsStr>,
@@ -437,14 +437,14 @@ fn prepare_child_command(
 ///
 /// A separate process releases its resources when it exits, and cannot crash this process.
 #[derive(Debug)]
-pub struct OwnProgram(ChildProcess);
+pub struct HelperProcess(ChildProcess);
 
-impl OwnProgram {
+impl HelperProcess {
     /// Starts `program` with `args`.
     ///
     /// # Errors
     /// Returns [`Error::Run`] if the program cannot be started.
-    pub fn start(program: &Path, args: &[String], options: &Surroundings) -> Result<Self, Error> {
+    pub fn start(program: &Path, args: &[String], options: &SpawnOptions) -> Result<Self, Error> {
         ChildProcess::spawn(program, args, options).map(Self)
     }
 
@@ -452,7 +452,7 @@ impl OwnProgram {
     ///
     /// # Errors
     /// Returns [`Error::System`] if waiting fails.
-    pub async fn ended(&mut self) -> Result<ExitStatus, Error> {
+    pub async fn wait_for_exit(&mut self) -> Result<ExitStatus, Error> {
         self.0.wait().await
     }
 
@@ -512,7 +512,7 @@ mod tests {
         let process = ChildProcess::spawn(
             Path::new(SHELL),
             ["-c", "exec sleep 1000"],
-            &Surroundings::default(),
+            &SpawnOptions::default(),
         )
         .unwrap();
         let id = process.id().unwrap();
@@ -532,7 +532,7 @@ mod tests {
     async fn stop_kills_a_process_that_ignores_sigterm() {
         let args = ["-c", "trap '' TERM; echo up >&2; while :; do sleep 0.05; done"];
         let mut process =
-            ChildProcess::spawn(Path::new(SHELL), args, &Surroundings::default()).unwrap();
+            ChildProcess::spawn(Path::new(SHELL), args, &SpawnOptions::default()).unwrap();
         while process.last_lines().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -545,7 +545,7 @@ mod tests {
     async fn shell_reports_output_and_exit_code() {
         let run_script = async |script: &str| {
             let environment = [("GREETING".into(), "hello".into())];
-            let options = Surroundings { dir: Some("/".into()), ..Surroundings::default() };
+            let options = SpawnOptions { dir: Some("/".into()), ..SpawnOptions::default() };
             let timeout = Duration::from_secs(5);
             shell(OsStr::new(script), &environment, &options, timeout).await.unwrap()
         };

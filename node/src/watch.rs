@@ -18,7 +18,7 @@ use crate::error::Error;
 /// An open watch on all keys.
 pub struct Watch {
     /// The event that was received while opening the watch, until [`Watch::next`] returns it.
-    first_event: Option<Watched>,
+    first_event: Option<WatchEvent>,
     responses: Streaming<pb::WatchResponse>,
     context: CallContext,
     _request_guard: RequestStreamGuard,
@@ -45,7 +45,7 @@ impl RequestStreamGuard {
 
 /// An event received from a [`Watch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Watched {
+pub enum WatchEvent {
     /// The member has created the watch.
     Begun {
         /// The ID of the member's cluster.
@@ -108,7 +108,7 @@ impl Watch {
     ///
     /// # Errors
     /// Returns [`Error::Lost`] if the member ends the watch, or another error if the call fails.
-    pub async fn next(&mut self) -> Result<Watched, Error> {
+    pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         if let Some(first_event) = self.first_event.take() {
             return Ok(first_event);
         }
@@ -123,20 +123,20 @@ impl Watch {
             let response = match response {
                 // This message comes from tonic's response size limit.
                 Err(status) if status.message().contains("message length too large") => {
-                    return Ok(Watched::TooLarge);
+                    return Ok(WatchEvent::TooLarge);
                 }
                 response => response.map_err(|status| self.context.status_error(name, &status))?,
             };
 
             let header = response.header.unwrap_or_default();
             if response.compact_revision > 0 {
-                return Ok(Watched::Compacted(Revision(response.compact_revision)));
+                return Ok(WatchEvent::Compacted(Revision(response.compact_revision)));
             }
             if response.canceled {
                 return Err(cancellation_error(&self.context, name, &response.cancel_reason));
             }
             if response.created {
-                return Ok(Watched::Begun {
+                return Ok(WatchEvent::Begun {
                     cluster_id: ClusterId(header.cluster_id),
                     revision: Revision(header.revision),
                 });
@@ -144,7 +144,9 @@ impl Watch {
             if !response.events.is_empty() {
                 let to_change =
                     |event: pb::Event| Change { deletes: event.r#type == 1, message: event.kv };
-                return Ok(Watched::Changes(response.events.into_iter().map(to_change).collect()));
+                return Ok(WatchEvent::Changes(
+                    response.events.into_iter().map(to_change).collect(),
+                ));
             }
         }
     }
@@ -154,7 +156,7 @@ impl Watch {
 /// message rather than as the call's status.
 pub(crate) fn cancellation_error(context: &CallContext, call: &'static str, reason: &str) -> Error {
     match context.status_error(call, &Status::unknown(reason)) {
-        error if error.is_about_identity() => error,
+        error if error.is_auth_error() => error,
         _ => {
             let separator = if reason.is_empty() { "" } else { ": " };
             let reason =

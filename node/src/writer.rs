@@ -75,7 +75,7 @@ impl<'c> Writer<'c> {
     ///
     /// # Errors
     /// Returns an error if the request fails.
-    pub async fn put_unchanged(
+    pub async fn put_if_unchanged(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
@@ -83,7 +83,7 @@ impl<'c> Writer<'c> {
     ) -> Result<bool, Error> {
         let change =
             GuardedChange { key: key.into(), value: Some(value.into()), lease: 0, mod_revision };
-        Ok(self.commit_unchanged([change]).await?.is_some())
+        Ok(self.commit_if_unchanged([change]).await?.is_some())
     }
 
     /// Applies all changes in one transaction, and returns its revision. Returns `None`, and
@@ -92,7 +92,7 @@ impl<'c> Writer<'c> {
     /// # Errors
     /// Returns [`Error::Rpc`] if the transaction exceeds etcd's limits, or another error if the
     /// request fails.
-    pub async fn commit_unchanged(
+    pub async fn commit_if_unchanged(
         &self,
         changes: impl IntoIterator<Item = GuardedChange>,
     ) -> Result<Option<Revision>, Error> {
@@ -297,7 +297,11 @@ impl<'c> Membership<'c> {
     /// # Errors
     /// Returns [`Error::Rpc`] if another member already uses one of the URLs, or another error if
     /// the request fails.
-    pub async fn move_to(&self, member: MemberId, peer_urls: Vec<String>) -> Result<(), Error> {
+    pub async fn update_peer_urls(
+        &self,
+        member: MemberId,
+        peer_urls: Vec<String>,
+    ) -> Result<(), Error> {
         let request = pb::MemberUpdateRequest { id: member.0, peer_urls };
         let _: pb::MemberUpdateResponse = self.connection.unary(MEMBER_UPDATE, request).await?;
         Ok(())

@@ -9,7 +9,7 @@
 //! - `reading` finds a revision or a time ([`Finder`]), rebuilds the database at that point, and
 //!   reports on the archive ([`survey()`], [`check`], [`timeline()`], [`key_history()`]).
 //! - `retention` deletes expired changes ([`prune`]), protects points in time ([`hold`]), and
-//!   determines which snapshots the remaining changes depend on ([`needed()`]).
+//!   determines which snapshots the remaining changes depend on ([`required_snapshots()`]).
 //! - `writing` watches a member and stores its changes ([`Archiver`], [`follower`]).
 //!
 //! Public and stored names use their own words for some terms: a *history* is a timeline, a
@@ -32,22 +32,22 @@ pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
 pub use reading::restorable_periods::{
-    ArchivedTimes, any_second, archived_times, note_drills, timeline,
+    ArchivedTimes, archived_times, note_drills, random_restorable_second, timeline,
 };
 pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
 pub(crate) use reading::timeline_records;
 pub use reading::{check, coverage, finder};
-pub use retention::dependencies::{KnownSnapshots, OldSegments, needed};
-pub use retention::expiration::{kept_by_agents, prune};
-pub use retention::holds::{Held, hold, holds_of, holds_of_moment, release};
-pub(crate) use retention::holds::{copy_hold, is_of_archive};
-pub use writing::archiver::{Archived, Archiver, BasePace};
+pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
+pub use retention::expiration::{infer_agent_retention, prune};
+pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
+pub(crate) use retention::holds::{copy_hold, is_archive_hold};
+pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
 pub use writing::{accounts, archiver, follower};
 
-// Earlier names.
 #[doc(hidden)]
-pub use {
-    BuiltMoment as BuiltPoint, FoundMoment as FoundPoint, MomentName as PointName,
-    WrittenMoment as WrittenPoint, finder as point, follower as following,
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{
+    Archived, BasePace, BuiltPoint, FoundPoint, Held, PointName, WrittenPoint, any_second,
+    following, kept_by_agents, needed, point,
 };

@@ -9,7 +9,7 @@ use std::{fmt, io};
 use chrono::{DateTime, Utc};
 use etcdr_repository::Repository;
 use etcdr_restore_engine::kubernetes::AmbiguousKind;
-use etcdr_schemas::diagnose::carried;
+use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileState, FindingKind};
 use etcdr_schemas::stream::HistoryId;
@@ -22,7 +22,7 @@ use crate::setup::trust::memory::changes::MissingChanges;
 
 mod diagnosis;
 
-pub use diagnosis::Work;
+pub use diagnosis::OperationKind;
 
 /// An error that prevented an operation from completing.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,11 @@ pub enum Error {
     #[error(transparent)]
     Repository(#[from] etcdr_repository::Error),
     /// An I/O error, which may wrap another etcdr error.
-    #[error("{}{}", if carried(.0).is_some() { "" } else { "cannot read or write a file: " }, .0)]
+    #[error(
+        "{}{}",
+        if wrapped_error(.0).is_some() { "" } else { "cannot read or write a file: " },
+        .0
+    )]
     Io(#[from] io::Error),
     /// A worker thread panicked or was canceled.
     #[error("a worker thread failed: {0}")]
@@ -622,7 +626,10 @@ pub enum Error {
 impl Error {
     /// Converts an error from opening a repository. `secondary_name` is the repository's name if it
     /// is a secondary one.
-    pub(crate) fn of_opening(error: etcdr_repository::Error, secondary_name: Option<&str>) -> Self {
+    pub(crate) fn from_open_error(
+        error: etcdr_repository::Error,
+        secondary_name: Option<&str>,
+    ) -> Self {
         match secondary_name {
             Some(name) if is_repository_missing(&error) => {
                 Self::FurtherMissing { name: name.to_owned(), error: Box::new(error) }
@@ -648,7 +655,7 @@ impl Error {
 
     /// Converts [`Error::Object`] into [`Error::Repository`] if the inner error is no longer
     /// shared.
-    pub(crate) fn of_repository(self) -> Self {
+    pub(crate) fn unwrap_shared(self) -> Self {
         match self {
             Self::Object(error) => {
                 Arc::try_unwrap(error).map_or_else(Self::Object, Self::Repository)
@@ -668,7 +675,7 @@ impl Error {
             Self::Repository(error) => is_object_missing(error),
             Self::Engine(etcdr_restore_engine::Error::Source { source }) => {
                 let inner =
-                    carried(source).map(|error| error as &(dyn std::error::Error + 'static));
+                    wrapped_error(source).map(|error| error as &(dyn std::error::Error + 'static));
                 inner.and_then(|error| error.downcast_ref()).is_some_and(is_object_missing)
             }
             _ => false,

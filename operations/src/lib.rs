@@ -82,6 +82,7 @@ use chrono::{DateTime, Utc};
 
 pub mod archive;
 mod backup;
+mod deprecated;
 mod error;
 pub mod exit_code;
 mod kubernetes;
@@ -93,7 +94,7 @@ mod snapshots;
 mod support;
 
 pub use backup::{capture, host_files, import};
-pub use error::{Error, Work};
+pub use error::{Error, OperationKind};
 pub use kubernetes::kubeadm;
 pub use management::{
     audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline,
@@ -104,9 +105,8 @@ pub use setup::{alias, key_pairs, settings, state, trust, write_condition};
 pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};
 pub use support::{schedule, stop, this_host, webhook};
 
-// Earlier names.
 #[doc(hidden)]
-pub use {archive as stream, replicas as elsewhere};
+pub use crate::deprecated::{Work, elsewhere, stream};
 
 /// A function that returns the current time. Operations take a clock as a parameter so that tests
 /// can control the time.

@@ -24,15 +24,18 @@ use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{
     AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditState, AuditVerdict, Level,
 };
-use etcdr_schemas::{AuditId, ClusterName, Hidden, Progress, Sha256Digest, SnapshotId};
+use etcdr_schemas::{AuditId, ClusterName, NoProgress, Progress, Sha256Digest, SnapshotId};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutPayload};
 use tokio::sync::watch;
 
-use support::fault::{Fault, FaultStore, How};
+use support::fault::{FailureMode, Fault, FaultStore};
 use support::s3::S3Server;
-use support::{Keys, info, manifest, options, save, text, time};
+use support::{
+    AgeKeys, compressible_bytes, save, test_manifest, test_repository_info, test_seal_options,
+    time_at_hour,
+};
 
 /// A counter that gives distinct IDs to audits that start in the same second.
 static NONCE: AtomicU32 = AtomicU32::new(1);
@@ -40,7 +43,7 @@ static NONCE: AtomicU32 = AtomicU32::new(1);
 fn request(selection: Selection) -> AuditRequest {
     AuditRequest {
         recipients: etcdr_operations::trust::TrustedRecipients::default(),
-        memory: Memory::of(&Settings::default()),
+        memory: Memory::from_settings(&Settings::default()),
         cluster: ClusterName::default(),
         selection,
         resume: false,
@@ -61,7 +64,7 @@ struct TickingClock(AtomicI64);
 
 impl TickingClock {
     fn starting_at_hour(hour: u32) -> Self {
-        Self(AtomicI64::new(time(hour).timestamp()))
+        Self(AtomicI64::new(time_at_hour(hour).timestamp()))
     }
 
     fn now(&self) -> DateTime<Utc> {
@@ -72,7 +75,7 @@ impl TickingClock {
 async fn audit(repository: &Repository, request: &AuditRequest, budget: &mut Budget) -> Audited {
     let ticking_clock = TickingClock::starting_at_hour(100);
     let (_stop_sender, receiver) = watch::channel(false);
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     let clock = move || ticking_clock.now();
     audit::run(repository, request, budget, &clock, &mut Stop::new(receiver), &progress)
         .await
@@ -89,24 +92,27 @@ fn finding_codes(report: &AuditReport) -> Vec<&str> {
 }
 
 /// Saves `count` snapshots with real data, one hour apart.
-async fn save_snapshots(repository: &Repository, keys: &Keys, count: u32) {
+async fn save_snapshots(repository: &Repository, keys: &AgeKeys, count: u32) {
     for hour in 0..count {
-        let body = text(30_000 + hour as usize);
+        let body = compressible_bytes(30_000 + hour as usize);
         let data = [body.clone(), Sha256Digest::of(&body).as_bytes().to_vec()].concat();
-        save(repository, hour, &data, options(keys), None).await.unwrap();
+        save(repository, hour, &data, test_seal_options(keys), None).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn intact_repository_passes_on_every_backend() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let dir = tempfile::tempdir().unwrap();
     let server = S3Server::start().await;
     let disk = Location::directory(dir.path().join("repository"));
     let bucket = "s3://bucket/some/prefix".parse().unwrap();
-    let memory = support::init(Arc::new(InMemory::new()), &keys).await;
-    let disk = Repository::init(&disk, &StoreOptions::default(), info(&keys)).await.unwrap();
-    let s3 = Repository::init(&bucket, &server.options(), info(&keys)).await.unwrap();
+    let memory = support::init_test_repository(Arc::new(InMemory::new()), &keys).await;
+    let disk = Repository::init(&disk, &StoreOptions::default(), test_repository_info(&keys))
+        .await
+        .unwrap();
+    let s3 =
+        Repository::init(&bucket, &server.options(), test_repository_info(&keys)).await.unwrap();
 
     for repository in [memory, disk, s3] {
         save_snapshots(&repository, &keys, 4).await;
@@ -116,8 +122,8 @@ async fn intact_repository_passes_on_every_backend() {
         assert_eq!((report.totals.good, report.totals.chosen), (4, 4));
         assert_eq!(finding_codes(&report), Vec::<&str>::new());
         assert_eq!(report.inventory.snapshots, 4);
-        assert_eq!(report.inventory.newest, Some(support::id(3)));
-        assert_eq!(report.inventory.newest_verified, Some(support::id(3)));
+        assert_eq!(report.inventory.newest, Some(support::id_at_hour(3)));
+        assert_eq!(report.inventory.newest_verified, Some(support::id_at_hour(3)));
 
         let (last, key) = audit::last(&repository, &ClusterName::default()).await.unwrap();
         assert_eq!(last, report);
@@ -134,25 +140,26 @@ async fn intact_repository_passes_on_every_backend() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disabled_report_writes_nothing_and_denied_report_is_a_warning() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let store = Arc::new(InMemory::new());
-    let repository = support::init(store.clone(), &keys).await;
+    let repository = support::init_test_repository(store.clone(), &keys).await;
     save_snapshots(&repository, &keys, 2).await;
-    let before = support::keys_in(store.as_ref()).await;
+    let before = support::list_object_keys(store.as_ref()).await;
 
     let without_report =
         AuditRequest { destination: Destination::Nowhere, ..request(Selection::default()) };
     let audited = audit(&repository, &without_report, &mut Budget::default()).await;
     assert_eq!(audited.key, None);
     assert_eq!(audited.report.verdict, AuditVerdict::Good);
-    assert_eq!(support::keys_in(store.as_ref()).await, before);
+    assert_eq!(support::list_object_keys(store.as_ref()).await, before);
 
     // Simulate an S3 audit role that can read but not write.
     let server = S3Server::start().await;
     let bucket = "s3://bucket/prefix".parse().unwrap();
-    let repository = Repository::init(&bucket, &server.options(), info(&keys)).await.unwrap();
+    let repository =
+        Repository::init(&bucket, &server.options(), test_repository_info(&keys)).await.unwrap();
     save_snapshots(&repository, &keys, 2).await;
-    server.refusals.refuse("PutObject", "AccessDenied", usize::MAX);
+    server.interceptor.reject("PutObject", "AccessDenied", usize::MAX);
 
     let audited = audit(&repository, &request(Selection::default()), &mut Budget::default()).await;
     let report = audited.report;
@@ -163,8 +170,8 @@ async fn disabled_report_writes_nothing_and_denied_report_is_a_warning() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn budget_is_respected_and_resuming_checks_each_snapshot_once() {
-    let keys = Keys::new();
-    let repository = support::init(Arc::new(InMemory::new()), &keys).await;
+    let keys = AgeKeys::new();
+    let repository = support::init_test_repository(Arc::new(InMemory::new()), &keys).await;
     save_snapshots(&repository, &keys, 9).await;
     let sizes: Vec<u64> = {
         let listing = repository.list(&ClusterName::default()).await.unwrap();
@@ -194,7 +201,7 @@ async fn budget_is_respected_and_resuming_checks_each_snapshot_once() {
         assert_eq!(report.results.len() + report.pending.len(), 9);
     }
 
-    let ids: Vec<SnapshotId> = (0..9).rev().map(support::id).collect();
+    let ids: Vec<SnapshotId> = (0..9).rev().map(support::id_at_hour).collect();
     assert_eq!(covered, ids, "each once, in order");
 
     // After a complete audit, a new one starts with the least recently verified snapshots.
@@ -209,7 +216,7 @@ async fn budget_is_respected_and_resuming_checks_each_snapshot_once() {
     assert_eq!((report.state, report.totals.bytes_read), (AuditState::OutOfBudget, 0));
     assert!(finding_codes(&report).contains(&kinds::BUDGET.code));
 
-    let mut expired_budget = Budget { until: Some(time(0)), ..Budget::default() };
+    let mut expired_budget = Budget { until: Some(time_at_hour(0)), ..Budget::default() };
     let report =
         audit(&repository, &self::request(Selection::default()), &mut expired_budget).await.report;
     assert_eq!((report.state, report.pending.len()), (AuditState::OutOfBudget, 9));
@@ -217,29 +224,29 @@ async fn budget_is_respected_and_resuming_checks_each_snapshot_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_audit_resumes_from_its_last_report() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let store = FaultStore::new(Arc::new(InMemory::new()));
-    let repository = support::init(Arc::new(store.clone()), &keys).await;
+    let repository = support::init_test_repository(Arc::new(store.clone()), &keys).await;
     save_snapshots(&repository, &keys, 6).await;
 
     // Drop the audit's future at many points. As with a killed process, no further audit code runs.
     let operation_count = {
-        store.set(None);
+        store.set_fault(None);
         let without_report =
             AuditRequest { destination: Destination::Nowhere, ..request(Selection::default()) };
         audit(&repository, &without_report, &mut Budget::default()).await;
-        store.operations()
+        store.operation_count()
     };
 
     let mut resumed_count = 0;
     for cutoff in (0..operation_count).step_by(3) {
         let selection = Selection { seed: Some(cutoff), ..Selection::default() };
         let request = request(selection);
-        store.set(Some(Fault { from: cutoff, to: u64::MAX, how: How::Slow }));
+        store.set_fault(Some(Fault { from: cutoff, to: u64::MAX, mode: FailureMode::Slow }));
         let mut budget = Budget::default();
         let run = audit(&repository, &request, &mut budget);
         let _ = tokio::time::timeout(std::time::Duration::from_millis(60), run).await;
-        store.set(None);
+        store.set_fault(None);
 
         let request = AuditRequest { resume: true, ..request };
         let second = audit(&repository, &request, &mut Budget::default()).await;
@@ -255,15 +262,16 @@ async fn killed_audit_resumes_from_its_last_report() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_backend_interrupts_the_audit_and_resume_retries() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let server = S3Server::start().await;
     let bucket = "s3://bucket/prefix".parse().unwrap();
     let options = StoreOptions { retries: 0, ..server.options() };
-    let repository = Repository::init(&bucket, &options, info(&keys)).await.unwrap();
+    let repository =
+        Repository::init(&bucket, &options, test_repository_info(&keys)).await.unwrap();
     save_snapshots(&repository, &keys, 6).await;
 
     // Only requests for snapshot data fail.
-    server.refusals.refuse("HeadObject", "InternalError", usize::MAX);
+    server.interceptor.reject("HeadObject", "InternalError", usize::MAX);
     let report = audit_at_level(&repository, Level::Object).await;
     assert_eq!(report.state, AuditState::Interrupted);
     assert_eq!((report.results.len(), report.pending.len()), (0, 6));
@@ -273,13 +281,13 @@ async fn unreachable_backend_interrupts_the_audit_and_resume_retries() {
         finding_codes(&report)
     );
 
-    server.refusals.clear();
+    server.interceptor.clear();
     let request = AuditRequest { resume: true, ..request(Selection::default()) };
     let report = audit(&repository, &request, &mut Budget::default()).await.report;
     assert_eq!((report.state, report.totals.good), (AuditState::Complete, 6));
 
     // A snapshot that fails with a permanent error is skipped.
-    server.refusals.refuse_at("/images/", "HeadObject", "AccessDenied", 1);
+    server.interceptor.reject_matching_keys("/images/", "HeadObject", "AccessDenied", 1);
     let report = audit_at_level(&repository, Level::Object).await;
     assert_eq!(
         (report.state, report.totals.good, report.totals.unchecked),
@@ -290,13 +298,13 @@ async fn unreachable_backend_interrupts_the_audit_and_resume_retries() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_audit_records_the_pending_snapshots() {
-    let keys = Keys::new();
-    let repository = support::init(Arc::new(InMemory::new()), &keys).await;
+    let keys = AgeKeys::new();
+    let repository = support::init_test_repository(Arc::new(InMemory::new()), &keys).await;
     save_snapshots(&repository, &keys, 3).await;
 
     let (stop, receiver) = watch::channel(true);
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
-    let clock = || time(100);
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+    let clock = || time_at_hour(100);
     let request = request(Selection::default());
     let mut budget = Budget::default();
     let mut raised = Stop::new(receiver.clone());
@@ -311,7 +319,7 @@ async fn stopped_audit_records_the_pending_snapshots() {
         if clock_reads.fetch_add(1, Ordering::SeqCst) == 1 {
             stop.send_replace(true);
         }
-        time(100)
+        time_at_hour(100)
     };
 
     let audited =
@@ -326,14 +334,14 @@ async fn stopped_audit_records_the_pending_snapshots() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_are_trusted_only_with_a_valid_signature() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let store = Arc::new(InMemory::new());
-    let lenient = support::init(store.clone(), &keys).await;
+    let lenient = support::init_test_repository(store.clone(), &keys).await;
     let pair = sign::generate().unwrap();
     let signer = || SigningKey::parse(&pair.secret_file, "s").unwrap();
     for hour in 0..3 {
-        let data = text(30_000);
-        save(&lenient, hour, &data, options(&keys), Some(&signer())).await.unwrap();
+        let data = compressible_bytes(30_000);
+        save(&lenient, hour, &data, test_seal_options(&keys), Some(&signer())).await.unwrap();
     }
     let strict = lenient.clone().with_public_key(PublicKey::parse(&pair.public_file, "p").unwrap());
 
@@ -370,7 +378,7 @@ async fn reports_are_trusted_only_with_a_valid_signature() {
     assert_eq!(report.counts[kinds::REPORT_SIGNATURE.code], 1);
 
     store.put(&key, PutPayload::from(bytes.clone())).await.unwrap();
-    let other = AuditReportName { audit: AuditId::new(time(1_000), 1), sequence: 1 };
+    let other = AuditReportName { audit: AuditId::new(time_at_hour(1_000), 1), sequence: 1 };
     let good = [layout::report(&cluster, name), layout::report_signature(&cluster, name)];
     let copies = [layout::report(&cluster, other), layout::report_signature(&cluster, other)];
     for (from, to) in good.iter().zip(&copies) {
@@ -387,14 +395,14 @@ async fn reports_are_trusted_only_with_a_valid_signature() {
 #[tokio::test(flavor = "multi_thread")]
 async fn report_size_is_bounded_for_ten_thousand_manifests() {
     const COUNT: u32 = 10_000;
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let store = Arc::new(InMemory::new());
-    let repository = support::init(store.clone(), &keys).await;
+    let repository = support::init_test_repository(store.clone(), &keys).await;
     let cluster = ClusterName::default();
 
     let mut previous = None;
     for n in 0..COUNT {
-        let id = support::id(n);
+        let id = support::id_at_hour(n);
         let codec = Codec::default();
         let image = Image {
             key: layout::image(&cluster, &id, &codec).to_string(),
@@ -405,8 +413,10 @@ async fn report_size_is_bounded_for_ten_thousand_manifests() {
             codec,
             pieces: None,
         };
-        let manifest =
-            Manifest { previous_manifest_sha256: previous, ..manifest(&id, &[0; 4_128], image) };
+        let manifest = Manifest {
+            previous_manifest_sha256: previous,
+            ..test_manifest(&id, &[0; 4_128], image)
+        };
         let json = manifest.to_json().unwrap();
         previous = Some(Sha256Digest::of(&json));
         store.put(&layout::manifest(&cluster, &id), PutPayload::from(json)).await.unwrap();
@@ -424,7 +434,7 @@ async fn report_size_is_bounded_for_ten_thousand_manifests() {
     let ticking_clock = TickingClock::starting_at_hour(100_000);
     let clock = move || ticking_clock.now();
     let (_stop_sender, receiver) = watch::channel(false);
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     let (mut budget, mut stop) = (Budget::default(), Stop::new(receiver));
     let audited =
         audit::run(&repository, &request, &mut budget, &clock, &mut stop, &progress).await.unwrap();

@@ -8,7 +8,7 @@ mod support;
 use std::sync::{Arc, Mutex};
 
 use chrono::{DateTime, TimeDelta, TimeZone as _, Utc};
-use etcdr_operations::drill_reports::{self, KeptDrills};
+use etcdr_operations::drill_reports::{self, StoredDrills};
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Location, PublicKey, Repository, SigningKey, StoreOptions, layout, sign};
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Named as _};
@@ -16,7 +16,7 @@ use etcdr_schemas::{ClusterName, DrillId};
 use object_store::memory::InMemory;
 use object_store::{ObjectStoreExt, PutPayload};
 use serde_json::{Value, json};
-use support::Keys;
+use support::AgeKeys;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
@@ -32,7 +32,8 @@ fn report(repository: &Repository, time: DateTime<Utc>, summary: &str) -> Value 
         "scenarios": [{
             "scenario": "latest", "verdict": "proven", "summary": summary, "members": 3,
             "snapshot": {
-                "id": support::id(1).to_string(), "revision": 1001, "taken_at": time, "db_size": 1
+                "id": support::id_at_hour(1).to_string(), "revision": 1001,
+                "taken_at": time, "db_size": 1
             },
             "checks": [], "steps": [{"step": "fetch", "seconds": 40.0}], "rto_seconds": 40.0
         }]
@@ -49,7 +50,7 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let store = Arc::new(InMemory::new());
-        let repository = support::init(store.clone(), &Keys::new()).await;
+        let repository = support::init_test_repository(store.clone(), &AgeKeys::new()).await;
         // Take the current time from the storage backend's clock.
         let info = store.head(&layout::REPOSITORY.into()).await.unwrap();
         Self { store, repository, now: info.last_modified }
@@ -77,7 +78,7 @@ impl Fixture {
         repository: &Repository,
         keys: &[PublicKey],
         max_reports: usize,
-    ) -> KeptDrills {
+    ) -> StoredDrills {
         let cluster = ClusterName::default();
         let listed = repository.reports(&cluster).await.unwrap();
         drill_reports::read(repository, &cluster, &listed, keys, max_reports, self.now)
@@ -89,7 +90,7 @@ impl Fixture {
 /// A modification that makes a report invalid.
 type Tamper = fn(&mut Value);
 
-fn accepted_summaries(stored: &KeptDrills) -> Vec<&str> {
+fn accepted_summaries(stored: &StoredDrills) -> Vec<&str> {
     stored.history.drills.iter().map(|drill| drill.summary.as_str()).collect()
 }
 
@@ -210,7 +211,7 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let location = Location::directory(dir.path().join("repository"));
     let options = StoreOptions::default();
-    let info = support::info(&Keys::new());
+    let info = support::test_repository_info(&AgeKeys::new());
     let repository = Repository::init(&location, &options, info).await.unwrap();
 
     let (url, requests) = start_webhook(&[503, 429, 200, 404]).await;
@@ -258,7 +259,7 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
 
     let cluster = ClusterName::default();
     let stored =
-        drill_reports::of_cluster(&settings, &repository, &cluster, 20, now).await.unwrap();
+        drill_reports::read_for_cluster(&settings, &repository, &cluster, 20, now).await.unwrap();
     assert_eq!((stored.history.drills.len(), stored.history.doubtful.len()), (6, 0));
 
     let requests = requests.lock().unwrap();

@@ -25,13 +25,15 @@ use etcdr_repository::{
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{PruneAction, PruneRule, RotateOutcome, RotatedSnapshot};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, Hidden, SnapshotId};
+use etcdr_schemas::{ClusterName, NoProgress, SnapshotId};
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
 
-use support::fault::{Fault, FaultStore, How};
-use support::silent_fault::{Lie, LyingStore};
-use support::{drain, hold, id, noise, patience, save};
+use support::fault::{FailureMode, Fault, FaultStore};
+use support::silent_fault::{SilentFault, SilentFaultStore};
+use support::{
+    id_at_hour, incompressible_bytes, read_image_to_end, save, test_hold, test_retry_policy,
+};
 
 /// The hours at which the test snapshots are taken.
 const HOURS: std::ops::RangeInclusive<u32> = 1..=3;
@@ -47,32 +49,33 @@ struct Fixture {
 }
 
 fn snapshot_data(hour: u32) -> Vec<u8> {
-    noise(90_000, hour)
+    incompressible_bytes(90_000, hour)
 }
 
 impl Fixture {
     async fn new(store: Arc<dyn ObjectStore>) -> Self {
         let (old, new) = (generate(), generate());
-        let keys = support::Keys {
+        let keys = support::AgeKeys {
             recipients: Recipients::parse(&[&old.recipient]).unwrap(),
             identities: Identities::none(),
         };
         let pair = sign::generate().unwrap();
         let signer = || SigningKey::parse(&pair.secret_file, "test").unwrap();
-        let repository = support::init(store, &keys).await.with_signer(Some(signer()));
+        let repository =
+            support::init_test_repository(store, &keys).await.with_signer(Some(signer()));
 
         for hour in HOURS {
-            let options = SealOptions { level: 1, ..support::options(&keys) };
+            let options = SealOptions { level: 1, ..support::test_seal_options(&keys) };
             save(&repository, hour, &snapshot_data(hour), options, Some(&signer())).await.unwrap();
         }
-        repository.hold(&ClusterName::default(), &hold(HELD_HOUR)).await.unwrap();
+        repository.hold(&ClusterName::default(), &test_hold(HELD_HOUR)).await.unwrap();
         let signer = signer();
         Self { repository, old, new, signer }
     }
 
     /// Opens the repository without any cached state, as another process would.
     async fn reopen(&self, store: Arc<dyn ObjectStore>) -> Repository {
-        Repository::open_on(store, &Location::memory(), patience()).await.unwrap()
+        Repository::open_on(store, &Location::memory(), test_retry_policy()).await.unwrap()
     }
 
     async fn rotate(&self, seed: u64) -> Result<Rotated, Error> {
@@ -85,11 +88,11 @@ impl Fixture {
             are_named: true,
             signing_key: Some(&self.signer),
             untried: false,
-            memory: &Memory::of(&Settings::default()),
+            memory: &Memory::from_settings(&Settings::default()),
             seed,
             tool_version: "test",
         };
-        request.run(&Utc::now, &Hidden).await
+        request.run(&Utc::now, &NoProgress).await
     }
 
     /// Asserts that every hour has an intact snapshot that the old or new key decrypts, and that
@@ -114,8 +117,9 @@ impl Fixture {
                     repository.open_image(&manifest.image, &identities(&self.old)).await.unwrap()
                 }
             };
-            let hour = HOURS.into_iter().find(|hour| id(*hour).time() == snapshot.time()).unwrap();
-            let (bytes, error) = drain(&image).await;
+            let hour =
+                HOURS.into_iter().find(|hour| id_at_hour(*hour).time() == snapshot.time()).unwrap();
+            let (bytes, error) = read_image_to_end(&image).await;
             assert_eq!(
                 (bytes == snapshot_data(hour), error),
                 (true, None),
@@ -146,7 +150,7 @@ impl Fixture {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: exhaustive loop"]
 async fn backend_failure_at_any_operation_loses_no_snapshot() {
-    for (how, step) in [(How::Broken, 2), (How::Lost, 5)] {
+    for (how, step) in [(FailureMode::ServerError, 2), (FailureMode::ResponseLost, 5)] {
         let mut fail_at = 0;
         let mut failure_count = 0;
         loop {
@@ -155,11 +159,11 @@ async fn backend_failure_at_any_operation_loses_no_snapshot() {
             let fixture = Fixture::new(Arc::new(store.clone())).await;
 
             // Either fail permanently, which simulates a killed process, or lose one response.
-            let to = if how == How::Broken { u64::MAX } else { fail_at + 1 };
-            store.set(Some(Fault { from: fail_at, to, how }));
+            let to = if how == FailureMode::ServerError { u64::MAX } else { fail_at + 1 };
+            store.set_fault(Some(Fault { from: fail_at, to, mode: how }));
             let result = fixture.rotate(fail_at).await;
-            let is_past_end = store.operations() <= fail_at;
-            store.set(None);
+            let is_past_end = store.operation_count() <= fail_at;
+            store.set_fault(None);
 
             let context = format!("{how:?} from {fail_at} on");
             failure_count +=
@@ -173,7 +177,10 @@ async fn backend_failure_at_any_operation_loses_no_snapshot() {
         }
 
         assert!(fail_at > 60, "{how:?} ended at {fail_at}");
-        assert!(failure_count > 25 || how == How::Lost, "{how:?} failed {failure_count} times");
+        assert!(
+            failure_count > 25 || how == FailureMode::ResponseLost,
+            "{how:?} failed {failure_count} times"
+        );
     }
 }
 
@@ -189,15 +196,15 @@ async fn corrupted_writes_lose_no_snapshot() {
         ("/pruned/", ".json"),
         ("/deleted/", ".json"),
     ];
-    for lie in Lie::OF_WRITES {
+    for lie in SilentFault::WRITE_FAULTS {
         for (substring, suffix) in kinds {
             let context = format!("{lie:?} {substring}*{suffix}");
-            let store = LyingStore::default();
+            let store = SilentFaultStore::default();
             let fixture = Fixture::new(Arc::new(store.clone())).await;
-            store.lie(lie, substring, suffix);
+            store.inject_fault(lie, substring, suffix);
 
             let result = fixture.rotate(1).await;
-            assert!(store.repent() > 0, "{context}: nothing was written");
+            assert!(store.clear_fault() > 0, "{context}: nothing was written");
 
             let reports_success = result.is_ok_and(|result| {
                 let is_rotated = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Rotated;
@@ -214,18 +221,18 @@ async fn corrupted_writes_lose_no_snapshot() {
 /// receives copies of re-encrypted snapshots.
 #[tokio::test(flavor = "multi_thread")]
 async fn prune_deletes_replaced_snapshots_and_counts_each_once() {
-    let store = LyingStore::default();
+    let store = SilentFaultStore::default();
     let fixture = Fixture::new(Arc::new(store.clone())).await;
-    store.lie(Lie::Keep, "/manifests/", ".json");
+    store.inject_fault(SilentFault::IgnoreDelete, "/manifests/", ".json");
     let result = fixture.rotate(1).await.unwrap();
-    assert!(store.repent() > 0 && result.failure.is_none(), "{result:?}");
+    assert!(store.clear_fault() > 0 && result.failure.is_none(), "{result:?}");
     let is_withheld = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Withheld;
     assert!(result.report.snapshots.iter().all(is_withheld), "{result:?}");
     assert_eq!(fixture.assert_readable(&fixture.repository, "both are there").await, (6, 3));
 
     let policy = Retention { keep_last: Some(3), ..Retention::default() };
     let cluster = ClusterName::default();
-    let memory = Memory::of(&Settings::default());
+    let memory = Memory::from_settings(&Settings::default());
     let grace = Span::days(1);
     let mode = Mode::Execute { by: None };
     let now = Utc::now();
@@ -245,33 +252,33 @@ async fn prune_deletes_replaced_snapshots_and_counts_each_once() {
 async fn forged_replacement_is_not_accepted() {
     let fixture = Fixture::new(Arc::new(InMemory::new())).await;
     let cluster = ClusterName::default();
-    let new = support::Keys {
+    let new = support::AgeKeys {
         recipients: Recipients::parse(&[&fixture.new.recipient]).unwrap(),
         identities: Identities::none(),
     };
 
     // The forged snapshot has the same time and the new recipient, but different contents.
-    let forged_id = SnapshotId::new(id(1).time(), id(1).revision(), 77);
-    let options = support::options(&new);
+    let forged_id = SnapshotId::new(id_at_hour(1).time(), id_at_hour(1).revision(), 77);
+    let options = support::test_seal_options(&new);
     let upload = fixture.repository.begin_image(&cluster, options, forged_id.time(), 77, ());
     let mut upload = upload.await.unwrap();
     upload.write(snapshot_data(9).into()).await.unwrap();
     let (staged, ()) = upload.finish().await.unwrap();
     let stored = fixture.repository.publish_image(staged, &forged_id).await.unwrap();
     let uploaded = fixture.repository.read_back(&stored).await.unwrap();
-    let original = fixture.repository.manifest(&cluster, &id(1)).await.unwrap().manifest;
+    let original = fixture.repository.manifest(&cluster, &id_at_hour(1)).await.unwrap().manifest;
     let image = uploaded.describe(original.image.plain_sha256);
     let forged = etcdr_schemas::manifest::Manifest {
         id: forged_id,
         image,
-        replaces: Some(id(1)),
+        replaces: Some(id_at_hour(1)),
         ..original
     };
-    fixture.repository.commit_as_it_is(forged, None).await.unwrap();
+    fixture.repository.commit_without_relinking(forged, None).await.unwrap();
 
     let result = fixture.rotate(1).await.unwrap();
     assert!(result.failure.is_none(), "{result:?}");
-    let row = result.report.snapshots.iter().find(|row| row.id == id(1)).unwrap();
+    let row = result.report.snapshots.iter().find(|row| row.id == id_at_hour(1)).unwrap();
     assert_eq!(row.outcome, RotateOutcome::Rotated);
     let replacement = row.replaced_by.unwrap();
     assert_ne!(replacement, forged_id);
@@ -279,14 +286,14 @@ async fn forged_replacement_is_not_accepted() {
     let manifest = fixture.repository.manifest(&cluster, &replacement).await.unwrap().manifest;
     let identity = Identities::parse(&fixture.new.identity_file, "test").unwrap();
     let image = fixture.repository.open_image(&manifest.image, &identity).await.unwrap();
-    assert!(drain(&image).await.0 == snapshot_data(1));
+    assert!(read_image_to_end(&image).await.0 == snapshot_data(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rotation_does_not_start_without_the_required_keys() {
     let fixture = Fixture::new(Arc::new(InMemory::new())).await;
     let recipients = Recipients::parse(&[&fixture.new.recipient]).unwrap();
-    let memory = Memory::of(&Settings::default());
+    let memory = Memory::from_settings(&Settings::default());
     let old = Identities::parse(&fixture.old.identity_file, "test").unwrap();
     let none = Identities::none();
     let clusters = [ClusterName::default()];
@@ -304,14 +311,14 @@ async fn rotation_does_not_start_without_the_required_keys() {
     };
 
     let before = fixture.repository.list(&clusters[0]).await.unwrap().ids;
-    let error = request.run(&Utc::now, &Hidden).await.unwrap_err();
+    let error = request.run(&Utc::now, &NoProgress).await.unwrap_err();
     assert!(matches!(error, Error::UntriedRecipients { .. }), "{error}");
     let unsigned = RotateRequest { signing_key: None, ..request };
-    let error = unsigned.run(&Utc::now, &Hidden).await.unwrap_err();
+    let error = unsigned.run(&Utc::now, &NoProgress).await.unwrap_err();
     assert!(matches!(error, Error::NoSigningKey), "{error}");
     let without_identity =
         RotateRequest { identities: &none, signing_key: Some(&fixture.signer), ..unsigned };
-    let error = without_identity.run(&Utc::now, &Hidden).await.unwrap_err();
+    let error = without_identity.run(&Utc::now, &NoProgress).await.unwrap_err();
     assert!(matches!(error, Error::NoIdentity), "{error}");
     assert_eq!(fixture.repository.list(&clusters[0]).await.unwrap().ids, before);
 
@@ -320,7 +327,7 @@ async fn rotation_does_not_start_without_the_required_keys() {
 
     // With `untried`, the rotation does not need the new decryption key.
     let untried = RotateRequest { identities: &old, untried: true, ..without_identity };
-    let result = untried.run(&Utc::now, &Hidden).await.unwrap();
+    let result = untried.run(&Utc::now, &NoProgress).await.unwrap();
     assert!(result.failure.is_none(), "{result:?}");
     assert_eq!(fixture.assert_readable(&fixture.repository, "untried").await, (3, 0));
 }

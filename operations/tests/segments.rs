@@ -16,7 +16,7 @@ use etcdr_repository::{
     TransferError, sign,
 };
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::segment::{Decoder, Encoded, Encoder, deletion};
+use etcdr_restore_engine::segment::{Decoder, EncodedSegment, Encoder, deletion};
 use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::recovery::{RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::repository::{CopyRecord, RepositoryInfo};
@@ -30,7 +30,10 @@ use etcdr_schemas::{
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _};
-use support::{Keys, info, keys_in, noise, patience, time};
+use support::{
+    AgeKeys, incompressible_bytes, list_object_keys, test_repository_info, test_retry_policy,
+    time_at_hour,
+};
 
 const HISTORY: HistoryId = HistoryId { cluster_id: ClusterId(7), number: 0 };
 
@@ -56,14 +59,14 @@ fn put(main: u8, key: &[u8], value: &[u8]) -> Vec<u8> {
 /// Encodes an `mvccpb.KeyValue` of exactly `size` bytes.
 fn put_with_size(main: u8, size: usize) -> Vec<u8> {
     let overhead = put(main, b"large", &vec![0; size]).len() - size;
-    let message = put(main, b"large", &noise(size - overhead, main.into()));
+    let message = put(main, b"large", &incompressible_bytes(size - overhead, main.into()));
     assert_eq!(message.len(), size);
     message
 }
 
 /// Encodes MVCC records starting at revision 9, either all in that revision or one per revision.
 /// `side` contains the side records, such as leases.
-fn encode(rows: &[Vec<u8>], one_revision: bool, side: &str) -> Result<Encoded, String> {
+fn encode(rows: &[Vec<u8>], one_revision: bool, side: &str) -> Result<EncodedSegment, String> {
     let mut encoder = Encoder::default();
     for (number, message) in rows.iter().enumerate() {
         let number = i64::try_from(number).unwrap();
@@ -75,7 +78,7 @@ fn encode(rows: &[Vec<u8>], one_revision: bool, side: &str) -> Result<Encoded, S
     Ok(encoder.finish(&[], side.as_bytes()))
 }
 
-fn head(repository_id: Option<&str>, last: i64, encoded: &Encoded) -> SegmentHead {
+fn head(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> SegmentHead {
     SegmentHead {
         format: STREAM_FORMAT,
         kind: SegmentKind::Live,
@@ -86,8 +89,8 @@ fn head(repository_id: Option<&str>, last: i64, encoded: &Encoded) -> SegmentHea
         last: Revision(last),
         rows: encoded.rows,
         sum: encoded.sum,
-        from: time(1),
-        to: time(1),
+        from: time_at_hour(1),
+        to: time_at_hour(1),
         until: None,
         late: false,
         writer: SegmentWriter {
@@ -110,9 +113,10 @@ fn head(repository_id: Option<&str>, last: i64, encoded: &Encoded) -> SegmentHea
     }
 }
 
-async fn repository(store: Arc<dyn ObjectStore>, keys: &Keys, id: char) -> Repository {
-    let info = RepositoryInfo { repository_id: id.to_string().repeat(32), ..info(keys) };
-    Repository::init_on(store, &Location::memory(), patience(), info).await.unwrap()
+async fn repository(store: Arc<dyn ObjectStore>, keys: &AgeKeys, id: char) -> Repository {
+    let info =
+        RepositoryInfo { repository_id: id.to_string().repeat(32), ..test_repository_info(keys) };
+    Repository::init_on(store, &Location::memory(), test_retry_policy(), info).await.unwrap()
 }
 
 #[tokio::test]
@@ -131,15 +135,20 @@ async fn largest_changes_round_trip_through_a_segment() {
             false,
             "",
         ),
-        ("a value of 16 MiB", vec![put(9, b"large", &noise(mib(16), 1))], false, ""),
+        ("a value of 16 MiB", vec![put(9, b"large", &incompressible_bytes(mib(16), 1))], false, ""),
         ("the largest change", vec![put_with_size(9, MAX_CHANGES_BYTES)], false, ""),
-        ("a large key", vec![put(9, &noise(mib(17), 2), b"x"), put(10, b"a", b"")], false, ""),
+        (
+            "a large key",
+            vec![put(9, &incompressible_bytes(mib(17), 2), b"x"), put(10, b"a", b"")],
+            false,
+            "",
+        ),
         ("a large transaction", (0..40).map(|_| put_with_size(9, mib(1))).collect(), true, ""),
         ("many deletions at once", many_deletions().collect(), true, ""),
         ("many leases", vec![put(9, b"a", b"")], false, leases.as_str()),
     ];
 
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for (name, rows, one_revision, side) in cases {
         let destination = repository(Arc::new(InMemory::new()), &keys, 'a').await;
         let encoded = encode(&rows, one_revision, side).unwrap();
@@ -151,10 +160,14 @@ async fn largest_changes_round_trip_through_a_segment() {
         let last = if one_revision { 9 } else { 8 + i64::try_from(rows.len()).unwrap() };
         let head = head(Some(destination.id()), last, &encoded);
         let recipients = Some(keys.recipients.clone());
-        let sealed =
-            SealedSegment::seal(head, PackedBlocks::of(&encoded.blocks).unwrap(), recipients, None)
-                .await
-                .unwrap();
+        let sealed = SealedSegment::seal(
+            head,
+            PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
+            recipients,
+            None,
+        )
+        .await
+        .unwrap();
         assert!(destination.write_segment(&sealed).await.unwrap());
 
         let listed = destination.segments(&ClusterName::default(), HISTORY).await.unwrap();
@@ -200,7 +213,7 @@ struct RepositoryPair {
 
 impl RepositoryPair {
     async fn new() -> Self {
-        let keys = Keys::new();
+        let keys = AgeKeys::new();
         let pair = sign::generate().unwrap();
         let signer = || SigningKey::parse(&pair.secret_file, "test").unwrap();
         let source_store = Arc::new(InMemory::new());
@@ -220,7 +233,7 @@ impl RepositoryPair {
         let head = head(repository_id, 9, &encoded);
         SealedSegment::seal(
             head,
-            PackedBlocks::of(&encoded.blocks).unwrap(),
+            PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
             no_recipients,
             Some(&self.signer),
         )
@@ -230,8 +243,10 @@ impl RepositoryPair {
 
     /// Copies the raw objects whose key contains `substring` from the source to the destination.
     async fn replay(&self, substring: &str) {
-        for key in
-            keys_in(self.source_store.as_ref()).await.iter().filter(|key| key.contains(substring))
+        for key in list_object_keys(self.source_store.as_ref())
+            .await
+            .iter()
+            .filter(|key| key.contains(substring))
         {
             let key = Path::from(key.as_str());
             let bytes = self.source_store.get(&key).await.unwrap().bytes().await.unwrap();
@@ -244,7 +259,7 @@ impl RepositoryPair {
             copy_of: self.from.id().to_owned(),
             repository_id: self.to.id().to_owned(),
             cluster: ClusterName::default(),
-            written_at: time(9),
+            written_at: time_at_hour(9),
         };
         self.to.record_copy(&record, signer).await.unwrap();
     }
@@ -301,8 +316,12 @@ async fn foreign_deletion_log_is_rejected() {
     let pair = RepositoryPair::new().await;
     let cluster = ClusterName::default();
     let until = Revision(50);
-    let changes =
-        LedgerChanges { history: HISTORY, until, noted_at: time(3), extra: serde_json::Map::new() };
+    let changes = LedgerChanges {
+        history: HISTORY,
+        until,
+        noted_at: time_at_hour(3),
+        extra: serde_json::Map::new(),
+    };
     assert!(pair.from.record_old_changes(&cluster, changes).await.unwrap());
     let source_log = pair.from.ledger(&cluster).await.unwrap();
     assert_eq!(source_log.changes_until(HISTORY), Some(until));
@@ -323,13 +342,13 @@ async fn foreign_recovery_plan_is_rejected() {
         format: RECOVERY_FORMAT,
         lost,
         repository_id: None,
-        snapshot: SnapshotId::new(time(1), Revision(9), 1),
+        snapshot: SnapshotId::new(time_at_hour(1), Revision(9), 1),
         token: "t".to_owned(),
         bump: 0,
         cluster_id: ClusterId(8),
         members: Vec::new(),
         given_up: Vec::new(),
-        planned_at: time(1),
+        planned_at: time_at_hour(1),
     };
 
     assert!(pair.from.propose_recovery(&cluster, &plan, Some(&pair.signer)).await.unwrap());

@@ -13,7 +13,7 @@ use etcdr_operations::verify;
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{Progress, Sha256Digest};
 use object_store::memory::InMemory;
-use support::{Keys, options, save};
+use support::{AgeKeys, save, test_seal_options};
 
 const SNAPSHOT: &[u8] = include_bytes!("../../restore-engine/tests/data/busy-3.5.30.db");
 
@@ -45,9 +45,9 @@ async fn intact_data_is_read_once_and_each_defect_fails_its_own_level() {
         (with_digest(&renumbered), Level::Content, 2),
     ];
     for (bytes, last_passed, expected_passes) in cases {
-        let keys = Keys::new();
-        let repository = support::init(Arc::new(InMemory::new()), &keys).await;
-        let manifest = save(&repository, 0, &bytes, options(&keys), None).await.unwrap();
+        let keys = AgeKeys::new();
+        let repository = support::init_test_repository(Arc::new(InMemory::new()), &keys).await;
+        let manifest = save(&repository, 0, &bytes, test_seal_options(&keys), None).await.unwrap();
 
         let passes = Arc::new(PassCounter::default());
         let progress = Arc::clone(&passes) as Arc<dyn Progress>;

@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 pub(crate) struct BlockingTask<T>(JoinHandle<Result<T>>);
 
 /// Runs `work` on one of the runtime's blocking threads.
-pub(crate) fn blocking<T: Send + 'static>(
+pub(crate) fn spawn_blocking<T: Send + 'static>(
     handle: &Handle,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> BlockingTask<T> {
@@ -30,12 +30,14 @@ pub(crate) fn blocking<T: Send + 'static>(
 impl<T> BlockingTask<T> {
     /// Waits for the task's result. A panic is returned as [`Error::Worker`].
     pub(crate) async fn join(self) -> Result<T> {
-        joined(self.0.await)
+        flatten_join_result(self.0.await)
     }
 }
 
 /// Flattens the result of joining a task. A panic or cancellation becomes [`Error::Worker`].
-pub(crate) fn joined<T>(outcome: Result<Result<T>, tokio::task::JoinError>) -> Result<T> {
+pub(crate) fn flatten_join_result<T>(
+    outcome: Result<Result<T>, tokio::task::JoinError>,
+) -> Result<T> {
     outcome.unwrap_or_else(|error| Err(Error::Worker(error.to_string())))
 }
 
@@ -56,7 +58,7 @@ pub(crate) fn block_on<T: Send + 'static>(
 }
 
 /// Returns the size and SHA-256 of `stream`. The hashing runs on blocking threads.
-pub(crate) async fn digest(
+pub(crate) async fn hash_stream(
     stream: impl Stream<Item = Result<Bytes>>,
 ) -> Result<(u64, Sha256Digest)> {
     let handle = Handle::current();
@@ -71,7 +73,7 @@ pub(crate) async fn digest(
             hasher.update(&chunk);
             Ok(hasher)
         };
-        hasher = blocking(&handle, update).join().await?;
+        hasher = spawn_blocking(&handle, update).join().await?;
     }
 
     Ok((size, hasher.finish()))

@@ -37,7 +37,7 @@ const MAGIC: &[u8] = b"etcdr cache 1\n";
 pub struct Stamp(Sha256Digest);
 
 impl Stamp {
-    pub(crate) fn of(meta: &ObjectMeta) -> Self {
+    pub(crate) fn from_metadata(meta: &ObjectMeta) -> Self {
         let etag = meta.e_tag.as_deref().unwrap_or_default();
         let time = meta.last_modified.timestamp_micros();
         Self(Sha256Digest::of(format!("{} {time} {etag}", meta.size).as_bytes()))
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn stamp(tag: &str) -> Stamp {
-        Stamp::of(&ObjectMeta {
+        Stamp::from_metadata(&ObjectMeta {
             location: Key::from("k"),
             last_modified: chrono::DateTime::UNIX_EPOCH,
             size: 3,

@@ -14,10 +14,14 @@ use object_store::ObjectMeta;
 use crate::cache::Stamp;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::newest::{self, Candidate, Clusters, Proof, Taken, WINDOW};
+use crate::newest::{self, Candidate, Clusters, SnapshotTime, VerificationStatus, WINDOW};
 use crate::repository::{MAX_SNAPSHOTS, Repository};
-use crate::sign::MAX_TEXT;
-use crate::store::retry::retried;
+use crate::sign::MAX_MINISIGN_FILE_BYTES;
+use crate::store::retry::with_retries;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Highest, Recent, Shown};
 
 /// The number of concurrent reads in [`Repository::manifests`].
 const MANIFEST_READ_CONCURRENCY: usize = 8;
@@ -34,14 +38,14 @@ pub struct Listing {
     pub stored_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The version stamps of each manifest and its signature, including signatures without a
     /// manifest.
-    pub shown: BTreeMap<SnapshotId, Shown>,
+    pub shown: BTreeMap<SnapshotId, ManifestStamps>,
     /// Up to 100 keys that end in `.json` but do not contain a valid snapshot ID.
     pub unknown_keys: Vec<String>,
 }
 
 /// The version stamps of a manifest and its signature, as they appear in a listing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Shown {
+pub struct ManifestStamps {
     /// The stamp of the manifest, or `None` if the manifest is not listed.
     pub manifest: Option<Stamp>,
     /// The stamp of the signature, or `None` if the signature is not listed.
@@ -66,7 +70,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list(&self, cluster: &ClusterName) -> Result<Listing> {
-        retried(&self.patience, || list_manifests(self, cluster)).await
+        with_retries(&self.patience, || list_manifests(self, cluster)).await
     }
 
     /// Returns the names of the clusters that have objects in this repository.
@@ -74,7 +78,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the listing fails.
     pub async fn clusters(&self) -> Result<Vec<ClusterName>> {
-        let listed = self.folder(None).await?;
+        let listed = self.list_directory(None).await?;
         let names = listed.common_prefixes.iter().filter_map(|prefix| prefix.as_ref().parse().ok());
         Ok(names.collect())
     }
@@ -101,31 +105,32 @@ impl Repository {
     /// [`Error::Unsigned`], [`Error::BadSignature`], [`Error::OtherRepository`],
     /// [`Error::Manifest`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn manifest(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<LoadedManifest> {
-        self.manifest_shown(cluster, id, None).await
+        self.manifest_with_stamps(cluster, id, None).await
     }
 
     /// Reads a manifest like [`Repository::manifest`]. The `stamps` from a listing enable the
     /// cache, and save the request that checks whether a signature exists.
-    pub(crate) async fn manifest_shown(
+    pub(crate) async fn manifest_with_stamps(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
-        stamps: Option<Shown>,
+        stamps: Option<ManifestStamps>,
     ) -> Result<LoadedManifest> {
-        let bytes = match self.manifest_bytes_shown(cluster, id, stamps.unwrap_or_default()).await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                return Err(Error::UnknownSnapshot {
-                    cluster: cluster.clone(),
-                    name: id.to_string(),
-                    nearest: Vec::new(),
-                });
-            }
-            other => other?,
-        };
+        let bytes =
+            match self.manifest_bytes_with_stamps(cluster, id, stamps.unwrap_or_default()).await {
+                Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
+                    return Err(Error::UnknownSnapshot {
+                        cluster: cluster.clone(),
+                        name: id.to_string(),
+                        nearest: Vec::new(),
+                    });
+                }
+                other => other?,
+            };
 
-        let signature = self.signature(cluster, id, &bytes, stamps).await?;
+        let signature = self.check_manifest_signature(cluster, id, &bytes, stamps).await?;
         let manifest = parse_manifest(cluster, id, &bytes)?;
-        self.check_home(cluster, id, &manifest).await?;
+        self.check_manifest_origin(cluster, id, &manifest).await?;
         Ok(LoadedManifest { manifest, signature, sha256: Sha256Digest::of(&bytes) })
     }
 
@@ -148,7 +153,7 @@ impl Repository {
             match result {
                 Ok(loaded) => usable.push(loaded),
                 Err(Error::UnknownSnapshot { .. })
-                    if self.is_gone_since(cluster, &id).await.unwrap_or(false) => {}
+                    if self.was_deliberately_deleted(cluster, &id).await.unwrap_or(false) => {}
                 Err(error) => unusable.push(Unusable {
                     key: layout::manifest(cluster, &id).to_string(),
                     reason: error.to_string(),
@@ -164,15 +169,15 @@ impl Repository {
         cluster: &ClusterName,
         id: &SnapshotId,
     ) -> Result<bytes::Bytes> {
-        self.manifest_bytes_shown(cluster, id, Shown::default()).await
+        self.manifest_bytes_with_stamps(cluster, id, ManifestStamps::default()).await
     }
 
     /// Reads the raw bytes of a manifest, from the cache if the cached copy matches `stamps`.
-    pub(crate) async fn manifest_bytes_shown(
+    pub(crate) async fn manifest_bytes_with_stamps(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
-        stamps: Shown,
+        stamps: ManifestStamps,
     ) -> Result<bytes::Bytes> {
         let key = layout::manifest(cluster, id);
         self.read_cached(&key, MAX_MANIFEST_BYTES, stamps.manifest).await
@@ -180,12 +185,12 @@ impl Repository {
 
     /// Verifies the signature of `manifest`. Without a public key, only checks whether a signature
     /// exists.
-    pub(crate) async fn signature(
+    pub(crate) async fn check_manifest_signature(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         manifest: &[u8],
-        stamps: Option<Shown>,
+        stamps: Option<ManifestStamps>,
     ) -> Result<SignatureState> {
         let key = layout::signature(cluster, id);
         let Some(public_key) = &self.public_key else {
@@ -201,7 +206,7 @@ impl Repository {
         };
 
         let stamp = stamps.and_then(|stamps| stamps.signature);
-        let read = self.read_cached(&key, MAX_TEXT, stamp).await;
+        let read = self.read_cached(&key, MAX_MINISIGN_FILE_BYTES, stamp).await;
         let signature = match read {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Err(Error::Unsigned { id: *id });
@@ -215,7 +220,7 @@ impl Repository {
 
 async fn list_manifests(repository: &Repository, cluster: &ClusterName) -> Result<Listing> {
     let prefix = layout::manifests(cluster);
-    let mut entries = repository.under(&prefix);
+    let mut entries = repository.list_prefix(&prefix);
     let mut listing = Listing::default();
     while let Some(entry) = entries.next().await {
         add_to_listing(&mut listing, cluster, &entry?);
@@ -234,9 +239,9 @@ fn add_to_listing(listing: &mut Listing, cluster: &ClusterName, entry: &ObjectMe
     if let Some(id) = layout::parse_manifest(cluster, key) {
         listing.ids.push(id);
         listing.stored_at.insert(id, entry.last_modified);
-        listing.shown.entry(id).or_default().manifest = Some(Stamp::of(entry));
+        listing.shown.entry(id).or_default().manifest = Some(Stamp::from_metadata(entry));
     } else if let Some(id) = layout::parse_signature(cluster, key) {
-        listing.shown.entry(id).or_default().signature = Some(Stamp::of(entry));
+        listing.shown.entry(id).or_default().signature = Some(Stamp::from_metadata(entry));
     } else if key.as_ref().ends_with(".json") && listing.unknown_keys.len() < 100 {
         listing.unknown_keys.push(key.to_string());
     }
@@ -262,7 +267,7 @@ fn parse_manifest(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Resul
             "it refers to snapshot data outside the cluster's data prefix",
         ));
     }
-    if !layout::names_own_pieces(&manifest) {
+    if !layout::references_own_pieces(&manifest) {
         return Err(Error::damaged(&key, "it refers to the chunk checksums of another snapshot"));
     }
     Ok(manifest)
@@ -277,7 +282,7 @@ const WINDOW_READ_CONCURRENCY: usize = 16;
 const MAX_WINDOWS: usize = 64;
 
 /// A cluster's most recent manifests, loaded on demand in the order of their IDs, newest first.
-pub struct Recent<'a> {
+pub struct RecentSnapshots<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     listing: &'a Listing,
@@ -289,7 +294,7 @@ pub struct Recent<'a> {
     read_count: usize,
 }
 
-/// A snapshot that [`Recent`] has tried to load.
+/// A snapshot that [`RecentSnapshots`] has tried to load.
 #[derive(Debug, Clone)]
 pub struct RecentSnapshot {
     /// The snapshot's summary. If the manifest is unusable, it is based on the listing alone.
@@ -301,10 +306,10 @@ pub struct RecentSnapshot {
     pub distrusted: bool,
 }
 
-impl<'a> Recent<'a> {
+impl<'a> RecentSnapshots<'a> {
     /// Creates a loader for the snapshots in `listing`, without reading any manifests yet.
     #[must_use]
-    pub fn of(
+    pub fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
         listing: &'a Listing,
@@ -331,10 +336,10 @@ impl<'a> Recent<'a> {
     /// This keeps invalid objects from other writers from hiding the real snapshots.
     ///
     /// # Errors
-    /// Returns the same errors as [`Recent::more`].
-    pub async fn until_usable(&mut self) -> Result<()> {
+    /// Returns the same errors as [`RecentSnapshots::load_next_window`].
+    pub async fn load_until_usable(&mut self) -> Result<()> {
         for _ in 0..MAX_WINDOWS {
-            if !self.more().await?
+            if !self.load_next_window().await?
                 || self.loaded_snapshots.iter().any(|snapshot| snapshot.loaded.is_some())
             {
                 break;
@@ -347,10 +352,11 @@ impl<'a> Recent<'a> {
     ///
     /// # Errors
     /// Returns [`Error::Store`] on a transient storage error. An unusable manifest is not an error.
-    pub async fn more(&mut self) -> Result<bool> {
+    pub async fn load_next_window(&mut self) -> Result<bool> {
         let ids: Vec<_> = self.order.iter().skip(self.read_count).take(WINDOW).copied().collect();
         let this = &*self;
-        let reads = stream::iter(ids.iter().copied()).map(|id| async move { this.one(&id).await });
+        let reads = stream::iter(ids.iter().copied())
+            .map(|id| async move { this.load_snapshot(&id).await });
         let results: Vec<_> = reads.buffered(WINDOW_READ_CONCURRENCY).collect().await;
 
         for result in results {
@@ -364,8 +370,8 @@ impl<'a> Recent<'a> {
     /// longer exists.
     ///
     /// # Errors
-    /// Returns the same errors as [`Recent::more`].
-    pub async fn one(&self, id: &SnapshotId) -> Result<Option<RecentSnapshot>> {
+    /// Returns the same errors as [`RecentSnapshots::load_next_window`].
+    pub async fn load_snapshot(&self, id: &SnapshotId) -> Result<Option<RecentSnapshot>> {
         if let Some(snapshot) =
             self.loaded_snapshots.iter().find(|snapshot| snapshot.candidate.id == *id)
         {
@@ -374,13 +380,13 @@ impl<'a> Recent<'a> {
 
         let stored_at = self.listing.stored_at.get(id).copied();
         let stamps = self.listing.shown.get(id).copied();
-        match self.repository.manifest_shown(self.cluster, id, stamps).await {
+        match self.repository.manifest_with_stamps(self.cluster, id, stamps).await {
             Ok(loaded) => {
-                let candidate = Candidate::of(&loaded.manifest, stored_at, self.now);
+                let candidate = Candidate::from_manifest(&loaded.manifest, stored_at, self.now);
                 Ok(Some(RecentSnapshot { candidate, loaded: Some(loaded), distrusted: false }))
             }
             Err(Error::UnknownSnapshot { .. }) => Ok(None),
-            Err(error) if error.store_fault().is_some_and(StoreFault::passes) => Err(error),
+            Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => Err(error),
             Err(error) => {
                 let candidate = candidate_from_listing(self.listing, id, self.now);
                 // Parsing happens after signature verification, so an unparsable manifest is still
@@ -417,7 +423,7 @@ impl<'a> Recent<'a> {
     /// Returns the etcd clusters that appear in the usable manifests loaded so far.
     #[must_use]
     pub fn clusters(&self) -> Clusters {
-        Clusters::of(&self.candidates())
+        Clusters::from_snapshots(&self.candidates())
     }
 
     /// Returns the snapshots loaded so far whose manifests are usable.
@@ -432,11 +438,11 @@ impl<'a> Recent<'a> {
 fn candidate_from_listing(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>) -> Candidate {
     Candidate {
         id: *id,
-        taken: Taken::captured(id, listing.stored_at.get(id).copied(), now),
+        taken: SnapshotTime::captured(id, listing.stored_at.get(id).copied(), now),
         cluster_id: None,
         imported: false,
         stored_size: 0,
-        proof: Proof::Suspect,
+        proof: VerificationStatus::Suspect,
     }
 }
 
@@ -451,7 +457,7 @@ const REVISION_SEARCH_CONCURRENCY: usize = 16;
 
 /// The result of [`Repository::highest_revision`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Highest {
+pub struct HighestRevision {
     /// The highest revision of a snapshot whose manifest is usable, and signed if a public key is
     /// configured. `None` if no such snapshot was found.
     pub revision: Option<Revision>,
@@ -474,8 +480,8 @@ impl Repository {
         &self,
         cluster: &ClusterName,
         listing: &Listing,
-    ) -> Result<Highest> {
-        let mut highest = Highest::default();
+    ) -> Result<HighestRevision> {
+        let mut highest = HighestRevision::default();
         let ids = sorted_by_revision(&listing.ids);
         let over_limit = ids.len().saturating_sub(MAX_REVISION_SEARCH_READS);
         let mut reads = stream::iter(ids.into_iter().take(MAX_REVISION_SEARCH_READS))
@@ -485,15 +491,15 @@ impl Repository {
         while let Some((id, read)) = reads.next().await {
             match read {
                 // Loading has checked that the manifest's revision matches its ID.
-                Ok(_) => return Ok(Highest { revision: Some(id.revision()), ..highest }),
+                Ok(_) => return Ok(HighestRevision { revision: Some(id.revision()), ..highest }),
                 Err(Error::UnknownSnapshot { .. }) => {}
-                Err(error) if error.store_fault().is_some_and(StoreFault::passes) => {
+                Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
                     return Err(error);
                 }
                 Err(_) => highest.passed_over = highest.passed_over.saturating_add(1),
             }
         }
-        Ok(Highest { cut_short: over_limit > 0, ..highest })
+        Ok(HighestRevision { cut_short: over_limit > 0, ..highest })
     }
 }
 

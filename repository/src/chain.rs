@@ -101,7 +101,7 @@ impl Repository {
                 {
                     return Ok(Some(id.time()));
                 }
-                Err(error) if error.store_fault().is_some_and(StoreFault::passes) => {
+                Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
                     return Err(error);
                 }
                 // The snapshot is imported, from another cluster, deleted or unusable.

@@ -14,7 +14,7 @@ use object_store::path::Path;
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::newest::Lineage;
-use crate::records::{Record as _, is_first, optional};
+use crate::records::{Record as _, none_if_missing, was_created};
 use crate::repository::Repository;
 
 /// The highest lock record number for one scheduled run. At three renewals a minute, this lasts two
@@ -64,7 +64,7 @@ impl Repository {
         let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
         // Garbage collection may delete the record between the two requests. Such an old lock has
         // no holder.
-        let record = optional(self.read_record(&key).await)?;
+        let record = none_if_missing(self.read_record(&key).await)?;
         Ok(record.map(|record| Claim { number, stored_at, record }))
     }
 
@@ -79,7 +79,7 @@ impl Repository {
         let prefix = layout::all_claims(&lineage.name);
         let directories = self.list_subdirectories(&prefix).await?;
         let parsed = directories.iter().filter_map(|directory| {
-            let (schedule, cluster_id) = layout::parse_segment(directory.filename()?);
+            let (schedule, cluster_id) = layout::parse_schedule_segment(directory.filename()?);
             // If either cluster ID is unknown, the schedule may belong to this cluster.
             let is_id_unknown = cluster_id.is_none() || lineage.cluster_id.is_none();
             let applies = is_id_unknown || cluster_id == lineage.cluster_id;
@@ -131,7 +131,7 @@ impl Repository {
 
     /// Lists the directories directly under `prefix`.
     async fn list_subdirectories(&self, prefix: &Path) -> Result<Vec<Path>> {
-        Ok(self.folder(Some(prefix)).await?.common_prefixes)
+        Ok(self.list_directory(Some(prefix)).await?.common_prefixes)
     }
 
     /// Writes the lock record with this sequence number. Returns `false` if another agent wrote it
@@ -156,14 +156,14 @@ impl Repository {
     ///
     /// # Errors
     /// Returns the same errors as [`Repository::write_claim`].
-    pub async fn write_claim_blindly(
+    pub async fn write_claim_without_precheck(
         &self,
         slot: &Slot,
         number: u32,
         record: &ClaimRecord,
     ) -> Result<bool> {
         let key = claim_key(slot, number)?;
-        is_first(self.create_blindly(&key, &record.encode(&key)?).await)
+        was_created(self.create_without_precheck(&key, &record.encode(&key)?).await)
     }
 
     /// Deletes a lock record. Only the agent that wrote the record may call this.

@@ -11,24 +11,23 @@ use object_store::path::Path;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::records::{Record as _, optional};
+use crate::records::{Record as _, none_if_missing};
 use crate::repository::Repository;
-use crate::sign::{MAX_TEXT, SigningKey, Subject};
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, SigningKey, Subject};
 
 impl Repository {
-    /// Applies [`Repository::check_written_here`] to a manifest.
+    /// Applies [`Repository::check_origin`] to a manifest.
     ///
     /// # Errors
     /// Returns [`Error::OtherRepository`] or [`Error::Store`].
-    pub(crate) async fn check_home(
+    pub(crate) async fn check_manifest_origin(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         manifest: &Manifest,
     ) -> Result<()> {
         let origin_id = manifest.repository_id.as_deref();
-        self.check_written_here(cluster, origin_id, &|| format!("the manifest of snapshot {id}"))
-            .await
+        self.check_origin(cluster, origin_id, &|| format!("the manifest of snapshot {id}")).await
     }
 
     /// Rejects an object that was written to another repository, unless a trusted copy record
@@ -39,7 +38,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::OtherRepository`] or [`Error::Store`].
-    pub(crate) async fn check_written_here(
+    pub(crate) async fn check_origin(
         &self,
         cluster: &ClusterName,
         origin_id: Option<&str>,
@@ -83,7 +82,7 @@ impl Repository {
 
         self.sign_record(&key, record, &Subject::copy_record(&record.copy_of), signer).await?;
         // The new record invalidates the cached lookups.
-        self.copies.lock().await.clear();
+        self.copy_record_cache.lock().await.clear();
         Ok(signer.is_some())
     }
 
@@ -101,17 +100,17 @@ impl Repository {
         let read = |key, limit| async move {
             match self.read_small(&key, limit).await {
                 Err(Error::Damaged { .. }) => Ok(None),
-                read => optional(read),
+                read => none_if_missing(read),
             }
         };
         let Some(bytes) = read(key.clone(), CopyRecord::MAX_BYTES).await? else { return Ok(None) };
-        let signature = read(layout::signature_of(key), MAX_TEXT).await?;
+        let signature = read(layout::signature_of(key), MAX_MINISIGN_FILE_BYTES).await?;
         if !matches_record(key, &bytes, record) {
             return Ok(None);
         }
 
         let Some(signer) = signer else { return Ok(Some(signature.is_some())) };
-        let public = signer.public()?;
+        let public = signer.public_key()?;
         let subject = Subject::copy_record(&record.copy_of);
         let is_valid = signature.is_some_and(|text| public.verify(&subject, &bytes, &text).is_ok());
         Ok(is_valid.then_some(true))
@@ -122,7 +121,7 @@ impl Repository {
     async fn has_copy_record(&self, cluster: &ClusterName, origin_id: &str) -> Result<bool> {
         let Some(key) = layout::copy_record(cluster, origin_id) else { return Ok(false) };
         let cache_key = (cluster.clone(), origin_id.to_owned());
-        let mut cache = self.copies.lock().await;
+        let mut cache = self.copy_record_cache.lock().await;
         if let Some(copied) = cache.get(&cache_key) {
             return Ok(*copied);
         }
@@ -136,7 +135,9 @@ impl Repository {
         let subject = Subject::copy_record(origin_id);
         let copied = match self.read_signed(&key, CopyRecord::MAX_BYTES, &subject).await {
             Ok(bytes) => matches_record(&key, &bytes, &expected),
-            Err(error) if error.store_fault().is_some_and(StoreFault::passes) => return Err(error),
+            Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
+                return Err(error);
+            }
             Err(_) => false,
         };
 

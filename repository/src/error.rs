@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io;
 use std::time::Duration;
 
-use etcdr_schemas::diagnose::{carry, uncarry};
+use etcdr_schemas::diagnose::{take_wrapped_error, wrap_in_io_error};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::manifest::ManifestError;
 use etcdr_schemas::secrets::hide_in_answer;
@@ -28,7 +28,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The `operation` of an [`Error::Store`] for a failed write. It also appears in the message.
-pub(crate) const WRITE: &str = "write";
+pub(crate) const WRITE_OPERATION: &str = "write";
 
 /// An error from a repository operation.
 #[derive(Debug, thiserror::Error)]
@@ -388,7 +388,7 @@ impl Error {
         key: impl std::fmt::Display,
         source: object_store::Error,
     ) -> Self {
-        let fault = StoreFault::of(&source);
+        let fault = StoreFault::from_error(&source);
         Self::Store {
             operation,
             key: key.to_string(),
@@ -433,19 +433,22 @@ impl Error {
     /// that writes work again.
     #[must_use]
     pub fn is_refused_write(&self) -> bool {
-        matches!(self, Self::Store { operation: WRITE, fault, .. } if !fault.passes())
+        matches!(
+            self,
+            Self::Store { operation: WRITE_OPERATION, fault, .. } if !fault.is_transient()
+        )
     }
 
     /// Extracts this crate's error from an `io::Error`. Any other I/O error is reported as
     /// corruption of `key`.
     pub(crate) fn from_io(key: &str, error: io::Error) -> Self {
-        uncarry(error).unwrap_or_else(|other| Self::damaged(key, other.to_string()))
+        take_wrapped_error(error).unwrap_or_else(|other| Self::damaged(key, other.to_string()))
     }
 
-    /// Wraps this error in an `io::Error` for `Read` and `Write` implementations. [`uncarry`]
-    /// extracts it again.
+    /// Wraps this error in an `io::Error` for `Read` and `Write` implementations.
+    /// [`take_wrapped_error`] extracts it again.
     pub(crate) fn into_io(self) -> io::Error {
-        carry(self)
+        wrap_in_io_error(self)
     }
 }
 

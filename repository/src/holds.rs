@@ -53,7 +53,7 @@ pub enum HoldState {
 impl HoldState {
     /// Returns a description of why the snapshot is held, or `None` if the hold has expired.
     #[must_use]
-    pub fn holding(&self) -> Option<String> {
+    pub fn hold_description(&self) -> Option<String> {
         match self {
             Self::Holds(hold) => {
                 let by = hold.by.as_deref().map(|by| format!(" by {by}")).unwrap_or_default();
@@ -136,7 +136,7 @@ impl Repository {
             let Some(hold) = change(state) else { return Ok(None) };
             let json = hold.encode(&key)?;
             let written = match version {
-                HoldVersion::Known(version) => self.put_in_place_of(&key, &json, &version).await,
+                HoldVersion::Known(version) => self.put_if_version(&key, &json, &version).await,
                 HoldVersion::Absent => self.create(&key, &json).await,
                 HoldVersion::Unknown => self.put(&key, &json).await,
             };
@@ -177,7 +177,7 @@ impl Repository {
         if !self.exists(&key).await? && !self.list_held_ids(cluster).await?.contains(id) {
             return Ok(false);
         }
-        self.remove(&key).await
+        self.delete_and_verify(&key).await
     }
 
     /// Returns the state of a snapshot's hold, or `None` if there is no hold.
@@ -203,13 +203,13 @@ impl Repository {
     ) -> Result<(Option<HoldState>, HoldVersion)> {
         let key = layout::hold(cluster, id);
         let is_missing = |error: &Error| error.store_fault() == Some(StoreFault::Missing);
-        let mut read = self.read_version(&key, MAX_HOLD_BYTES).await;
+        let mut read = self.read_with_version(&key, MAX_HOLD_BYTES).await;
         if read.as_ref().is_err_and(is_missing) {
             if !self.list_held_ids(cluster).await?.contains(id) {
                 return Ok((None, HoldVersion::Absent));
             }
             // The hold was just written, or the backend lists an object that it cannot return.
-            read = self.read_version(&key, MAX_HOLD_BYTES).await;
+            read = self.read_with_version(&key, MAX_HOLD_BYTES).await;
         }
 
         let reason = match read {
@@ -294,7 +294,7 @@ fn hold_state(id: &SnapshotId, hold: Result<Hold>, now: DateTime<Utc>) -> HoldSt
             "it contains the hold for a different snapshot ({})",
             hold.snapshot
         )),
-        Ok(hold) if hold.holds(now) => HoldState::Holds(hold),
+        Ok(hold) if hold.is_active(now) => HoldState::Holds(hold),
         Ok(hold) => HoldState::Expired(hold),
         Err(error) => HoldState::Unreadable(error.to_string()),
     }

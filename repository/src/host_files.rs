@@ -73,7 +73,7 @@ impl Repository {
     ) -> Result<FilesArchive> {
         let key = layout::host_files(cluster, id);
         let recipients = recipients.clone();
-        let encrypting = bridge::blocking(&Handle::current(), move || {
+        let encrypting = bridge::spawn_blocking(&Handle::current(), move || {
             let io_error = |error| Error::from_io("the host files tarball", error);
             let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(io_error)?;
             writer.write_all(&build_tarball(&files).map_err(io_error)?).map_err(io_error)?;
@@ -135,7 +135,7 @@ impl Repository {
             Some(Encryption::Age { recipients }) => recipients.clone(),
             None => Vec::new(),
         };
-        let decrypting = bridge::blocking(&Handle::current(), move || {
+        let decrypting = bridge::spawn_blocking(&Handle::current(), move || {
             let damaged = |error: io::Error| Error::damaged(&key, error.to_string());
             let file = AgeFile::open(io::Cursor::new(ciphertext)).map_err(damaged)?;
             let mut tarball = Vec::new();

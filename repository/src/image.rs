@@ -13,16 +13,16 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::bridge::{self, BlockingTask, joined};
+use crate::bridge::{self, BlockingTask, flatten_join_result};
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::keys::{Identities, Recipients};
 use crate::store::Store;
-use crate::store::retry::Patience;
+use crate::store::retry::RetryPolicy;
 use crate::store::upload::{self, PartSize};
 use opened::{OpenedImage, StoredBytes};
 use random::RandomImage;
-use seal::{FrameBuffers, Pipeline, PipelineInput, PipelineSetup, Sealed, Tap};
+use seal::{FrameBuffers, Pipeline, PipelineInput, PipelineSetup, StoredChecksums, Tap};
 use seek_table::FRAME_SIZE;
 use spool::{Spool, UploadRoute};
 
@@ -107,14 +107,14 @@ impl<T: Tap> ImageUpload<T> {
         options: SealOptions,
         tap: T,
         part_size: PartSize,
-        retry_policy: Patience,
+        retry_policy: RetryPolicy,
     ) -> Result<Self> {
         let handle = Handle::current();
         let codec = options.codec();
         let recipients = options.recipients;
 
         // Create the encryptor before reading from etcd, so that a missing plugin fails early.
-        let encryptor = bridge::blocking(&handle, move || {
+        let encryptor = bridge::spawn_blocking(&handle, move || {
             recipients.as_ref().map(Recipients::encryptor).transpose()
         });
         let workers = options.workers.clamp(1, 16);
@@ -126,19 +126,21 @@ impl<T: Tap> ImageUpload<T> {
             encryptor: encryptor.join().await?,
         };
 
-        let (writer, parts) = upload::parts(part_size);
+        let (writer, parts) = upload::part_channel(part_size);
         let spool = options.spool;
-        let spool = bridge::blocking(&handle, move || Ok(spool.and_then(|spool| spool.open())));
+        let spool =
+            bridge::spawn_blocking(&handle, move || Ok(spool.and_then(|spool| spool.open())));
         let (route, spool_task) = match spool.join().await? {
             None => (UploadRoute::Direct(writer), None),
             Some((spool_writer, spool_reader)) => {
-                let drain_task = bridge::blocking(&handle, move || spool_reader.drain(writer));
+                let drain_task =
+                    bridge::spawn_blocking(&handle, move || spool_reader.drain(writer));
                 (UploadRoute::Spooled(spool_writer), Some(drain_task))
             }
         };
 
         let pipeline = seal::start(&handle, setup, tap, route);
-        let upload = handle.spawn(upload::run(store, key.clone(), parts, retry_policy));
+        let upload = handle.spawn(upload::upload_parts(store, key.clone(), parts, retry_policy));
         let stages = UploadStages { pipeline, spool_task, upload };
         Ok(Self {
             stages: Some(stages),
@@ -197,12 +199,12 @@ impl<T: Tap> ImageUpload<T> {
         let _ = stages.pipeline.input.send(PipelineInput::End).await;
         let (tap, plain_size, sealed) = join_stages(stages).await?;
 
-        let description = Described {
+        let description = ImageDescription {
             cluster: self.cluster.clone(),
             key: self.key.clone(),
             codec: self.codec.clone(),
             plain_size,
-            sealed,
+            stored: sealed,
         };
         Ok((StagedImage(description), tap))
     }
@@ -225,7 +227,7 @@ async fn stop_stages<T>(stages: Option<UploadStages<T>>) -> Result<()> {
 /// Waits for all stages, and returns the tap, the uncompressed size and the stored checksums.
 ///
 /// When one stage fails, the others end with [`Error::Stopped`]. The original error is returned.
-async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, Sealed)> {
+async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, StoredChecksums)> {
     let UploadStages { pipeline: Pipeline { input, tap_task, seal_task }, spool_task, upload } =
         stages;
     drop(input);
@@ -236,7 +238,7 @@ async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, Sealed)> {
         Some(spool_task) => spool_task.join().await,
         None => Ok(()),
     };
-    let upload_result = joined(upload.await);
+    let upload_result = flatten_join_result(upload.await);
 
     match (upload_result, spool_result, seal_result, tap_result) {
         (Ok(()), Ok(()), Ok(sealed), Ok((tap, size))) => Ok((tap, size, sealed)),
@@ -251,33 +253,33 @@ async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, Sealed)> {
 
 /// The location, encoding, sizes and checksums of uploaded snapshot data.
 #[derive(Debug, Clone)]
-pub(crate) struct Described {
+pub(crate) struct ImageDescription {
     pub(crate) cluster: ClusterName,
     pub(crate) key: Path,
     pub(crate) codec: Codec,
     /// The uncompressed size in bytes.
     pub(crate) plain_size: u64,
     /// The size and checksums of the stored object.
-    pub(crate) sealed: Sealed,
+    pub(crate) stored: StoredChecksums,
 }
 
 /// Snapshot data that has been fully uploaded to its staging key.
 #[derive(Debug)]
 #[must_use = "publish it or discard it"]
-pub struct StagedImage(pub(crate) Described);
+pub struct StagedImage(pub(crate) ImageDescription);
 
 /// Snapshot data that is stored under its final key but has not been read back yet.
 #[derive(Debug)]
 #[must_use = "read it back or discard it"]
 pub struct StoredImage {
-    pub(crate) image: Described,
+    pub(crate) image: ImageDescription,
     pub(crate) id: SnapshotId,
 }
 
 /// Snapshot data that has been read back intact, and whose chunk checksums have been stored.
 #[derive(Debug)]
 pub struct ProvenImage {
-    pub(crate) image: Described,
+    pub(crate) image: ImageDescription,
     pub(crate) pieces: PieceList,
 }
 
@@ -291,7 +293,7 @@ impl StagedImage {
     /// Returns the size of the stored object in bytes.
     #[must_use]
     pub const fn stored_size(&self) -> u64 {
-        self.0.sealed.stored_size
+        self.0.stored.stored_size
     }
 }
 
@@ -305,7 +307,7 @@ impl StoredImage {
     /// Returns the size of the stored object in bytes.
     #[must_use]
     pub const fn stored_size(&self) -> u64 {
-        self.image.sealed.stored_size
+        self.image.stored.stored_size
     }
 }
 
@@ -316,7 +318,7 @@ impl ProvenImage {
     /// Hashing the data a second time here would slow a save down by a third.
     #[must_use]
     pub fn describe(&self, plain_sha256: Sha256Digest) -> Image {
-        let Described { key, codec, plain_size, sealed, .. } = &self.image;
+        let ImageDescription { key, codec, plain_size, stored: sealed, .. } = &self.image;
         Image {
             key: key.to_string(),
             plain_size: *plain_size,

@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 
 use crate::error::{Error, Result};
 use crate::layout;
-use crate::newest::{self, Candidate, Proof};
+use crate::newest::{self, Candidate, VerificationStatus};
 use crate::repository::Repository;
 
 mod listing;
@@ -118,7 +118,7 @@ impl Inventory {
     #[must_use]
     pub fn candidates(
         &self,
-        proofs: &BTreeMap<SnapshotId, Proof>,
+        proofs: &BTreeMap<SnapshotId, VerificationStatus>,
         now: DateTime<Utc>,
     ) -> Vec<Candidate> {
         let trusted = self.entries.iter().filter(|(_, entry)| entry.trusted);
@@ -126,14 +126,14 @@ impl Inventory {
             .map(|(id, entry)| {
                 let stored_size = self.objects.images.get(&entry.image).map(|image| image.size);
                 let proof = match proofs.get(id).copied() {
-                    Some(Proof::Damaged) => Proof::Damaged,
+                    Some(VerificationStatus::Damaged) => VerificationStatus::Damaged,
                     // Snapshot data that is missing or has the wrong size cannot be restored.
-                    _ if stored_size != Some(entry.stored_size) => Proof::Damaged,
+                    _ if stored_size != Some(entry.stored_size) => VerificationStatus::Damaged,
                     // An audit only shows that the stored bytes are unchanged. The data of a
                     // suspect snapshot may have been wrong from the start.
-                    _ if entry.suspect => Proof::Suspect,
-                    Some(Proof::Audited) => Proof::Audited,
-                    _ => Proof::ReadBack,
+                    _ if entry.suspect => VerificationStatus::Suspect,
+                    Some(VerificationStatus::Audited) => VerificationStatus::Audited,
+                    _ => VerificationStatus::ReadBack,
                 };
                 Candidate {
                     id: *id,
@@ -161,7 +161,7 @@ impl Inventory {
         let recovery_point = |id: &SnapshotId| (id.time(), id.revision());
         let replacements = by_id.values().filter_map(|new| {
             let old = by_id.get(&self.entries.get(&new.id)?.replaces?)?;
-            let can_replace = new.proof.is_sound() && new.proof >= old.proof;
+            let can_replace = new.proof.is_healthy() && new.proof >= old.proof;
             (can_replace && recovery_point(&new.id) == recovery_point(&old.id))
                 .then_some((old.id, new.id))
         });
@@ -262,11 +262,11 @@ impl Inventory {
     /// snapshots by its key alone, without reading tombstones.
     #[must_use]
     pub fn orphans(&self, grace: Grace) -> Orphans {
-        self.orphans_given(&self.deletions_by_name(), grace)
+        self.orphans_with_deletions(&self.deletions_by_key(), grace)
     }
 
     /// Returns the objects that no manifest references, using the deletion times in `deletions`.
-    pub(crate) fn orphans_given(&self, deletions: &Deletions, grace: Grace) -> Orphans {
+    pub(crate) fn orphans_with_deletions(&self, deletions: &Deletions, grace: Grace) -> Orphans {
         let listed_ids: BTreeSet<&SnapshotId> = self.objects.ids.iter().collect();
         let referenced_keys: BTreeSet<&str> =
             self.entries.values().map(|entry| entry.image.as_ref()).collect();
@@ -275,12 +275,12 @@ impl Inventory {
             let deletion = deletions.get(key);
             let since = deletion
                 .map_or(stored.modified, |(_, deleted_at)| stored.modified.max(*deleted_at));
-            let snapshot = deletion.map(|(id, _)| *id).or_else(|| layout::image_of(key));
+            let snapshot = deletion.map(|(id, _)| *id).or_else(|| layout::parse_image_id(key));
 
             // A listed manifest may have been missing when it was read. Either it was deleted in
             // the meantime, or the backend was inconsistent. The next garbage collection decides.
             let is_unread = |id| listed_ids.contains(&id) && !self.entries.contains_key(&id);
-            let staging_id = layout::part_of(key);
+            let staging_id = layout::parse_staging_id(key);
             let has_unread_manifest = snapshot.is_some_and(is_unread)
                 || staging_id.is_some_and(|staging_id| {
                     let is_owner =
@@ -339,9 +339,9 @@ pub(crate) type Deletions = BTreeMap<Box<str>, (SnapshotId, DateTime<Utc>)>;
 impl Inventory {
     /// Matches snapshot data to tombstones by the snapshot ID in its key. This misses data that is
     /// still under its staging key.
-    pub(crate) fn deletions_by_name(&self) -> Deletions {
+    pub(crate) fn deletions_by_key(&self) -> Deletions {
         let deletions = self.objects.images.keys().filter_map(|key| {
-            let id = layout::image_of(key)?;
+            let id = layout::parse_image_id(key)?;
             let stored = self.objects.tombstones.get(&id)?;
             Some((key.clone(), (id, stored.modified)))
         });
@@ -359,7 +359,7 @@ impl Repository {
     ) -> Result<Deletions> {
         let images = &inventory.objects.images;
         let tombstones = &inventory.objects.tombstones;
-        let mut deletions = inventory.deletions_by_name();
+        let mut deletions = inventory.deletions_by_key();
         if !images.keys().any(|key| layout::is_staging(key)) {
             return Ok(deletions);
         }

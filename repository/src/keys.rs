@@ -73,7 +73,7 @@ impl Recipients {
     /// is invalid or there are too many, and [`Error::Encrypt`] if the list mixes post-quantum and
     /// classic recipients.
     pub fn parse<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
-        let recipients = Self::parse_each(texts)?;
+        let recipients = Self::parse_allowing_mixed(texts)?;
 
         let mut classic = None;
         let mut post_quantum = None;
@@ -96,7 +96,7 @@ impl Recipients {
 
     /// Parses recipients without checking that they can be combined. Earlier versions accepted
     /// mixed lists, which must stay readable so that they can be fixed.
-    pub(crate) fn parse_each<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
+    pub(crate) fn parse_allowing_mixed<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
         if texts.is_empty() {
             return Err(Error::NoRecipients);
         }
@@ -129,7 +129,7 @@ impl Recipients {
                 recipients.push(text.to_owned());
                 continue;
             }
-            if Identities::is_one(text) {
+            if Identities::is_inline_key(text) {
                 // This is a secret key. Parsing it fails with an error that explains the mistake.
                 text.parse::<ParsedRecipient>()?;
             }
@@ -162,7 +162,7 @@ impl Recipients {
 
     /// Creates an encryptor whose header wraps `key` for each recipient. The header MAC and the
     /// payload still use a different, random key. May block, because it runs plugins.
-    pub(crate) fn encryptor_of(&self, key: &FileKey) -> Result<Encryptor> {
+    pub(crate) fn encryptor_with_file_key(&self, key: &FileKey) -> Result<Encryptor> {
         let recipients = self.to_age_recipients()?;
         let wrappers: Vec<_> =
             recipients.iter().map(|recipient| key.wrap_for(recipient.as_ref())).collect();
@@ -229,7 +229,7 @@ impl Identities {
         let mut identities = Vec::new();
         for path in paths {
             let path = path.as_ref();
-            if let Some(text) = path.to_str().filter(|text| Self::is_one(text)) {
+            if let Some(text) = path.to_str().filter(|text| Self::is_inline_key(text)) {
                 identities.extend(parse_identities(text, "the inline decryption key")?);
                 continue;
             }
@@ -241,7 +241,7 @@ impl Identities {
 
     /// Returns `true` if `text` contains one or more identities, rather than the path of a file.
     #[must_use]
-    pub fn is_one(text: &str) -> bool {
+    pub fn is_inline_key(text: &str) -> bool {
         let is_key_line = |line: &str| {
             ["AGE-SECRET-KEY-", "AGE-PLUGIN-"].iter().any(|prefix| line.starts_with(prefix))
         };
@@ -524,7 +524,7 @@ impl FromStr for ParsedRecipient {
             return Ok(Self::Plugin(recipient));
         }
 
-        let is_secret_key = Identities::is_one(&text.to_ascii_uppercase());
+        let is_secret_key = Identities::is_inline_key(&text.to_ascii_uppercase());
         Err(Error::BadRecipient {
             text: if is_secret_key { "…" } else { text }.chars().take(120).collect(),
             reason: if is_secret_key {
@@ -609,7 +609,7 @@ mod tests {
             assert!(matches!(error, Error::Encrypt { .. }), "{error}");
             let message = error.to_string();
             assert!(message.contains("cannot be combined") && message.len() < 300, "{message}");
-            assert!(Recipients::parse_each(&mixed.map(|pair| &pair.recipient)).is_ok());
+            assert!(Recipients::parse_allowing_mixed(&mixed.map(|pair| &pair.recipient)).is_ok());
         }
     }
 
@@ -629,7 +629,10 @@ mod tests {
             recipient_error.contains("secret key") && !recipient_error.contains(&line[20..]),
             "{recipient_error}"
         );
-        assert!(!Identities::is_one("keys/identity.txt") && !Identities::is_one(&pair.recipient));
+        assert!(
+            !Identities::is_inline_key("keys/identity.txt")
+                && !Identities::is_inline_key(&pair.recipient)
+        );
     }
 
     #[test]

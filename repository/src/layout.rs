@@ -14,6 +14,12 @@ use object_store::path::Path;
 
 use crate::newest::Lineage;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{
+    histories_of, image_of, names_own_pieces, parse_segment, part_of, started,
+};
+
 /// The key of the metadata file that marks a directory or prefix as a repository.
 pub const REPOSITORY: &str = "etcdr.json";
 
@@ -160,7 +166,7 @@ fn schedule_segment(lineage: &Lineage, schedule: &str) -> String {
 /// Splits a path segment of a lock key into the schedule name and the optional etcd cluster ID.
 /// Schedule names cannot contain dots.
 #[must_use]
-pub fn parse_segment(segment: &str) -> (&str, Option<ClusterId>) {
+pub fn parse_schedule_segment(segment: &str) -> (&str, Option<ClusterId>) {
     if let Some((schedule, id_text)) = segment.rsplit_once('.')
         && let Ok(cluster_id) = id_text.parse::<ClusterId>()
         && cluster_id.to_string() == id_text
@@ -217,7 +223,7 @@ pub fn pause(lineage: &Lineage, number: u32) -> Path {
 #[must_use]
 pub fn pause_number(cluster: &ClusterName, key: &Path) -> Option<u32> {
     let (segment, tick) = parse_claim(cluster, key)?;
-    let is_pause = parse_segment(segment).0 == PAUSE && claim_number(key) == Some(0);
+    let is_pause = parse_schedule_segment(segment).0 == PAUSE && claim_number(key) == Some(0);
     is_pause.then(|| u32::try_from(tick.timestamp()).ok()).flatten()
 }
 
@@ -258,18 +264,18 @@ pub fn parse_hold(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
 /// Returns `true` if `key` is a staging key, as built by [`staging`].
 #[must_use]
 pub fn is_staging(key: &str) -> bool {
-    part_of(key).is_some()
+    parse_staging_id(key).is_some()
 }
 
 /// Parses the time and nonce from a staging key. They have the same format as an [`AuditId`].
 #[must_use]
-pub fn part_of(key: &str) -> Option<AuditId> {
+pub fn parse_staging_id(key: &str) -> Option<AuditId> {
     key.strip_suffix(".part")?.rsplit('/').next()?.parse().ok()
 }
 
 /// Parses the snapshot ID from the final key of snapshot data.
 #[must_use]
-pub fn image_of(key: &str) -> Option<SnapshotId> {
+pub fn parse_image_id(key: &str) -> Option<SnapshotId> {
     let (id, extension) = key.rsplit('/').next()?.split_once('.')?;
     let is_image = matches!(extension, "db" | "db.zst" | "db.age" | "db.zst.age");
     is_image.then(|| id.parse().ok()).flatten()
@@ -331,7 +337,7 @@ pub fn parse_host_files(cluster: &ClusterName, key: &Path) -> Option<SnapshotId>
 ///
 /// Another snapshot's checksums would be deleted together with that snapshot.
 #[must_use]
-pub fn names_own_pieces(manifest: &Manifest) -> bool {
+pub fn references_own_pieces(manifest: &Manifest) -> bool {
     let own_key = pieces(&manifest.cluster, &manifest.id);
     manifest.image.pieces.as_ref().is_none_or(|list| list.key == own_key.as_ref())
 }
@@ -406,7 +412,7 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
         return KeyKind::Signature(id);
     }
     if rest.starts_with("images/") && parse_image(cluster, key.as_ref()).is_some() {
-        return if image_of(rest).is_some() || is_staging(rest) {
+        return if parse_image_id(rest).is_some() || is_staging(rest) {
             KeyKind::Image
         } else {
             KeyKind::Unknown
@@ -494,7 +500,7 @@ pub fn recovery_plan(cluster: &ClusterName, lost: ClusterId) -> Path {
 /// The member name is hex-encoded, because it can contain any character. Returns `None` if the
 /// name is empty or too long.
 #[must_use]
-pub fn started(cluster: &ClusterName, lost: ClusterId, member: &str) -> Option<Path> {
+pub fn started_marker(cluster: &ClusterName, lost: ClusterId, member: &str) -> Option<Path> {
     let hex_name: String = member.bytes().map(|byte| format!("{byte:02x}")).collect();
     let has_valid_length = (1..=MAX_MEMBER_NAME_BYTES).contains(&member.len());
     has_valid_length
@@ -525,7 +531,7 @@ pub struct AuditReportName {
 
 impl AuditReportName {
     /// The maximum number of reports that one audit can write.
-    pub const MOST: u32 = 9_999;
+    pub const MAX_SEQUENCE: u32 = 9_999;
 }
 
 impl Display for AuditReportName {
@@ -545,7 +551,8 @@ impl FromStr for AuditReportName {
         };
 
         // Accept only the canonical spelling, so that each report has exactly one key.
-        let is_valid = name.to_string() == text && (1..=Self::MOST).contains(&name.sequence);
+        let is_valid =
+            name.to_string() == text && (1..=Self::MAX_SEQUENCE).contains(&name.sequence);
         if is_valid { Ok(name) } else { Err(()) }
     }
 }
@@ -620,12 +627,12 @@ pub fn parse_history(key: &Path) -> Option<HistoryId> {
 /// The kind precedes the timeline ID, so that a bucket lifecycle rule can select the live segments.
 #[must_use]
 pub fn stream_segments(cluster: &ClusterName, id: HistoryId, kind: SegmentKind) -> Path {
-    histories_of(cluster, kind).join(id.to_string())
+    segments_prefix(cluster, kind).join(id.to_string())
 }
 
 /// Returns the prefix that contains all segments of one kind, in one directory per timeline.
 #[must_use]
-pub fn histories_of(cluster: &ClusterName, kind: SegmentKind) -> Path {
+pub fn segments_prefix(cluster: &ClusterName, kind: SegmentKind) -> Path {
     let kind = match kind {
         SegmentKind::Live => "live",
         SegmentKind::Pack => "packs",
@@ -704,13 +711,13 @@ mod tests {
             assert_eq!(key.as_ref(), expected);
             assert!(key.prefix_matches(&claims(&lineage, "hourly", tick)));
             assert_eq!(parse_claim(&cluster, &key), Some((segment, tick)));
-            assert_eq!(parse_segment(segment), ("hourly", cluster_id));
+            assert_eq!(parse_schedule_segment(segment), ("hourly", cluster_id));
             assert_eq!(claimed_tick(&claims(&lineage, "hourly", tick)), Some(tick));
             assert_eq!(claimed_tick(&schedule_claims(&lineage, "hourly")), None);
         }
 
         for other in ["hourly", "_defragment", "hourly.", "hourly.x", "hourly.0cdf", "hourly.CDF"] {
-            assert_eq!(parse_segment(other), (other, None));
+            assert_eq!(parse_schedule_segment(other), (other, None));
         }
 
         for invalid_key in [
@@ -833,7 +840,7 @@ mod tests {
         }
 
         let image_key = image(&cluster, &id(), &Codec::default());
-        assert_eq!(image_of(image_key.as_ref()), Some(id()));
+        assert_eq!(parse_image_id(image_key.as_ref()), Some(id()));
         assert!(is_staging(staging(&cluster, id().time(), 7).as_ref()));
         assert!(!is_staging(image_key.as_ref()));
     }

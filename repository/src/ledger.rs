@@ -21,7 +21,7 @@ use crate::inventory::{Inventory, StoredObject};
 use crate::layout;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::Subject;
-use crate::store::retry::retried;
+use crate::store::retry::with_retries;
 
 mod record;
 
@@ -45,9 +45,9 @@ pub struct Ledger {
     /// The deleted snapshots, by manifest checksum.
     entries: BTreeMap<Sha256Digest, DeletionEntry>,
     pub(crate) changes: DeletedChanges,
-    pub(crate) pages: Vec<Page>,
+    pub(crate) pages: Vec<PageSummary>,
     /// The signatures whose page does not exist.
-    pub(crate) lone_signatures: Vec<(Path, StoredObject)>,
+    pub(crate) orphaned_signatures: Vec<(Path, StoredObject)>,
     /// The pages that are unusable, or were skipped because the log exceeds a limit.
     pub unusable_pages: Vec<Unusable>,
 }
@@ -85,7 +85,7 @@ pub struct DeletedSnapshot {
 
 /// A summary of a deletion log page that has been read.
 #[derive(Debug, Clone)]
-pub(crate) struct Page {
+pub(crate) struct PageSummary {
     pub(crate) key: Path,
     pub(crate) stored: StoredObject,
     /// The metadata of the page's signature, if it has one.
@@ -112,10 +112,10 @@ struct LedgerListing {
     lone_signatures: Vec<(Path, StoredObject)>,
 }
 
-impl Page {
+impl PageSummary {
     /// Returns `true` if the page lists any of `digests`, or has the latest entry for a timeline in
     /// `changes`.
-    pub(crate) fn has_any(
+    pub(crate) fn has_needed_entries(
         &self,
         digests: &BTreeSet<Sha256Digest>,
         changes: &DeletedChanges,
@@ -168,7 +168,7 @@ impl Ledger {
 
     /// Returns `true` if the log has an entry for the snapshot.
     #[must_use]
-    pub fn names(&self, id: &SnapshotId) -> bool {
+    pub fn contains_snapshot(&self, id: &SnapshotId) -> bool {
         self.entries.values().any(|deleted| deleted.id == *id)
     }
 
@@ -216,7 +216,7 @@ impl Ledger {
 
     /// Returns the checksums of the entries that are needed to explain the links of existing
     /// manifests. `oldest` has the same meaning as in [`DeletedChains::explains`].
-    pub(crate) fn needed(
+    pub(crate) fn needed_entries(
         &self,
         inventory: &Inventory,
         oldest: Option<DateTime<Utc>>,
@@ -279,7 +279,7 @@ impl Ledger {
         page.changes.iter().for_each(|changes| self.changes.record(changes));
         let changes = page.changes.iter().map(|entry| (entry.history, entry.until)).collect();
         let ListedPage { stored, signature } = listed;
-        self.pages.push(Page { key, stored, signature, digests, changes });
+        self.pages.push(PageSummary { key, stored, signature, digests, changes });
     }
 }
 
@@ -297,8 +297,13 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`](crate::Error::Store) if a request fails.
-    pub async fn is_gone_since(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<bool> {
-        Ok(!self.has_manifest(cluster, id).await? && self.ledger(cluster).await?.names(id))
+    pub async fn was_deliberately_deleted(
+        &self,
+        cluster: &ClusterName,
+        id: &SnapshotId,
+    ) -> Result<bool> {
+        Ok(!self.has_manifest(cluster, id).await?
+            && self.ledger(cluster).await?.contains_snapshot(id))
     }
 
     /// Reads a cluster's deletion log. Unusable pages are reported in [`Ledger::unusable_pages`].
@@ -319,7 +324,7 @@ impl Repository {
     /// Reads the deletion log, and also returns whether a page disappeared during the read.
     async fn read_ledger_once(&self, cluster: &ClusterName) -> Result<(Ledger, bool)> {
         let mut ledger = Ledger::default();
-        let listing = match retried(&self.patience, || self.list_ledger_pages(cluster)).await {
+        let listing = match with_retries(&self.patience, || self.list_ledger_pages(cluster)).await {
             Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => {
                 let key = layout::ledger(cluster).to_string();
                 let reason = error.to_string();
@@ -330,7 +335,7 @@ impl Repository {
         };
 
         let LedgerListing { pages, lone_signatures } = listing;
-        ledger.lone_signatures = lone_signatures;
+        ledger.orphaned_signatures = lone_signatures;
         if let Some((key, _)) = pages.get(MAX_PAGES) {
             let reason = format!(
                 "older pages were skipped because the deletion log has more than {MAX_PAGES} pages"
@@ -340,7 +345,7 @@ impl Repository {
 
         let mut reads = stream::iter(pages.into_iter().take(MAX_PAGES))
             .map(|(key, listed)| async move {
-                let page = self.ledger_page(cluster, &key).await;
+                let page = self.read_ledger_page(cluster, &key).await;
                 (key, listed, page)
             })
             .buffered(PAGE_READ_CONCURRENCY);
@@ -359,7 +364,11 @@ impl Repository {
 
     /// Reads one page of the deletion log. If a public key is configured, a page without a valid
     /// signature is unusable, because an attacker who deletes a manifest could also write a page.
-    pub(crate) async fn ledger_page(&self, cluster: &ClusterName, key: &Path) -> Result<PageRead> {
+    pub(crate) async fn read_ledger_page(
+        &self,
+        cluster: &ClusterName,
+        key: &Path,
+    ) -> Result<PageRead> {
         let read = async {
             let bytes = self.read_signed(key, MAX_PAGE_BYTES, &Subject::ledger_page(key)).await?;
             let page = match LedgerPage::from_json(cluster, &bytes) {
@@ -367,7 +376,7 @@ impl Repository {
                 Err(error) => return Ok(PageRead::Unusable(error.to_string())),
             };
             let origin_id = page.repository_id.as_deref();
-            self.check_written_here(cluster, origin_id, &|| "it".to_owned()).await?;
+            self.check_origin(cluster, origin_id, &|| "it".to_owned()).await?;
             Ok::<_, crate::Error>(PageRead::Usable(page))
         };
 
@@ -382,7 +391,7 @@ impl Repository {
     /// Lists the newest pages of the deletion log, and pairs them with their signatures.
     async fn list_ledger_pages(&self, cluster: &ClusterName) -> Result<LedgerListing> {
         let prefix = layout::ledger(cluster);
-        let mut entries = self.under(&prefix);
+        let mut entries = self.list_prefix(&prefix);
         let mut pages: BTreeMap<Path, StoredObject> = BTreeMap::new();
         let mut signatures: BTreeMap<Path, StoredObject> = BTreeMap::new();
 
@@ -529,6 +538,6 @@ impl Repository {
         changes: LedgerChanges,
     ) -> Result<bool> {
         let noted_at = changes.noted_at;
-        Ok(self.write_page(cluster, (&[], &[changes]), noted_at).await?.is_some())
+        Ok(self.write_ledger_page(cluster, (&[], &[changes]), noted_at).await?.is_some())
     }
 }

@@ -19,7 +19,7 @@
 //!
 //! - [`layout`] builds and parses every object key. Below it, the private `store` module turns a
 //!   [`Location`] into a storage backend with explicit timeouts and limits. That module validates
-//!   the backend's variables, and is the only layer that retries requests ([`Patience`]).
+//!   the backend's variables, and is the only layer that retries requests ([`RetryPolicy`]).
 //! - [`image`] writes and reads snapshot data. A [`Tap`] observes the plaintext during an upload,
 //!   and a [`Spool`] buffers data in a local file when the backend is slower than etcd.
 //! - `publish` commits uploaded data as a snapshot. `open` reads the data, and verifies it before
@@ -88,6 +88,7 @@
 //! # }
 //! ```
 
+mod deprecated;
 pub mod layout;
 mod store;
 
@@ -130,8 +131,8 @@ mod error;
 mod files;
 
 pub use cache::Stamp;
-pub use catalog::Recent;
-pub use catalog::{Listing, LoadedManifest, Shown};
+pub use catalog::RecentSnapshots;
+pub use catalog::{Listing, LoadedManifest, ManifestStamps};
 pub use chain::Chain;
 pub use claims::{Claim, Slot};
 pub use error::{BoxError, Error, Result, StoreFault};
@@ -149,7 +150,7 @@ pub use keys::{Identities, Recipients};
 pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};
 pub use names::{Resolved, SnapshotName};
-pub use newest::{Candidate, Proof, Taken};
+pub use newest::{Candidate, SnapshotTime, VerificationStatus};
 pub use newest::{Clusters, Lineage, Succession};
 pub use overview::Overview;
 pub use publish::{Committed, Discard};
@@ -159,9 +160,13 @@ pub use segments::{ListedSegment, OpenSegment, PackedBlocks, SealedSegment};
 pub use sign::{PublicKey, SigningKey};
 pub use store::location::{Location, StoreOptions};
 pub use store::objects::WriteCondition;
-pub use store::retry::Patience;
+pub use store::retry::RetryPolicy;
 pub use store::retry::{StoreWait, StoreWatch};
-pub use sweep::{SweepOptions, Swept};
-pub use transfer::{Original, TransferError, Turn};
+pub use sweep::{SweepOptions, SweepSummary};
+pub use transfer::{SourceSnapshot, TransferError, TransferThrottle};
 #[doc(hidden)]
 pub use unpack as archive;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Original, Patience, Proof, Recent, Shown, Swept, Taken, Turn};

@@ -8,10 +8,14 @@ use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
 };
 
-use crate::catalog::{Listing, Recent, RecentSnapshot};
+use crate::catalog::{Listing, RecentSnapshot, RecentSnapshots};
 use crate::error::{Error, Result};
 use crate::newest::{self, Candidate};
 use crate::repository::Repository;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::time_of;
 
 /// The maximum number of snapshot IDs listed in an error.
 const MAX_IDS_IN_ERROR: usize = 5;
@@ -143,7 +147,7 @@ impl FromStr for SnapshotName {
     fn from_str(text: &str) -> Result<Self> {
         let expected =
             "expected a time after @, such as 2026-11-22T07:00:00Z or \"2026-11-22 07:00\" (UTC)";
-        Self::parse_with(text, |time| time_of(time).ok_or_else(|| expected.to_owned()))
+        Self::parse_with(text, |time| parse_datetime(time).ok_or_else(|| expected.to_owned()))
     }
 }
 
@@ -271,7 +275,7 @@ impl fmt::Display for SnapshotName {
 /// Parses a date and time with `Z`, an offset such as `+02`, `+0200` or `+02:00`, or no zone, which
 /// means UTC.
 #[must_use]
-pub fn time_of(text: &str) -> Option<DateTime<Utc>> {
+pub fn parse_datetime(text: &str) -> Option<DateTime<Utc>> {
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         return Some(time.to_utc());
     }
@@ -331,8 +335,8 @@ impl Repository {
             return Ok(Resolved { id, passed_over: Vec::new() });
         }
 
-        let mut recent = Recent::of(self, cluster, listing, now);
-        recent.until_usable().await?;
+        let mut recent = RecentSnapshots::new(self, cluster, listing, now);
+        recent.load_until_usable().await?;
         let cluster_id = select_cluster_id(cluster, name, &recent)?;
         let selected = match name.selector {
             Selector::Latest(offset) => find_latest(&mut recent, offset, cluster_id).await?,
@@ -367,8 +371,8 @@ impl Repository {
         name: &SnapshotName,
         now: DateTime<Utc>,
     ) -> Result<Vec<Candidate>> {
-        let mut recent = Recent::of(self, cluster, listing, now);
-        recent.until_usable().await?;
+        let mut recent = RecentSnapshots::new(self, cluster, listing, now);
+        recent.load_until_usable().await?;
         let cluster_id = select_cluster_id(cluster, name, &recent)?;
         newest_first(&mut recent, name.before_latest(), cluster_id).await
     }
@@ -420,7 +424,7 @@ impl Resolved {
 }
 
 /// Returns the loaded snapshots that are newer than `id` but failed verification.
-fn newer_untrusted_ids(recent: &Recent<'_>, id: &SnapshotId) -> Vec<SnapshotId> {
+fn newer_untrusted_ids(recent: &RecentSnapshots<'_>, id: &SnapshotId) -> Vec<SnapshotId> {
     let newer = recent.order().iter().take_while(|other| *other != id);
     newer.filter(|other| recent.is_distrusted(other)).copied().collect()
 }
@@ -430,7 +434,7 @@ fn newer_untrusted_ids(recent: &Recent<'_>, id: &SnapshotId) -> Vec<SnapshotId> 
 fn select_cluster_id(
     cluster: &ClusterName,
     name: &SnapshotName,
-    recent: &Recent<'_>,
+    recent: &RecentSnapshots<'_>,
 ) -> Result<Option<ClusterId>> {
     if name.cluster_id.is_some() {
         return Ok(name.cluster_id);
@@ -461,7 +465,7 @@ fn is_eligible(snapshot: &RecentSnapshot, cluster_id: Option<ClusterId>) -> bool
 
 /// Returns the snapshot that is `offset` places before the newest snapshot of an etcd cluster.
 async fn find_latest(
-    recent: &mut Recent<'_>,
+    recent: &mut RecentSnapshots<'_>,
     offset: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
@@ -470,7 +474,7 @@ async fn find_latest(
 
 /// Returns the newest snapshot of an etcd cluster, followed by up to `offset` older ones.
 async fn newest_first(
-    recent: &mut Recent<'_>,
+    recent: &mut RecentSnapshots<'_>,
     offset: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Vec<Candidate>> {
@@ -484,7 +488,7 @@ async fn newest_first(
         // Manifests are read newest first, so only an undated snapshot can still be displaced.
         let is_final =
             candidates.get(offset).is_some_and(|snapshot| snapshot.taken.time().is_some());
-        if is_final || !recent.more().await? {
+        if is_final || !recent.load_next_window().await? {
             return Ok(candidates);
         }
     }
@@ -496,7 +500,7 @@ async fn newest_first(
 /// because a restore changes the cluster ID. An imported snapshot is eligible only if it belongs to
 /// `cluster_id` and its time is known.
 async fn find_first_match(
-    recent: &Recent<'_>,
+    recent: &RecentSnapshots<'_>,
     name: &SnapshotName,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
@@ -504,7 +508,7 @@ async fn find_first_match(
     let selects_by_time = matches!(name.selector, Selector::At(_));
 
     for id in recent.order().iter().filter(|id| matches_id(&name.selector, id)) {
-        let Some(snapshot) = recent.one(id).await? else { continue };
+        let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let candidate = &snapshot.candidate;
 
         let any_cluster_allowed = !names_cluster && !candidate.imported && !snapshot.distrusted;

@@ -13,6 +13,10 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Proof, Taken, beyond, went_back};
+
 /// The tolerated clock skew between hosts. A time up to this far in the future is treated as now.
 pub const SKEW: Duration = Duration::minutes(5);
 
@@ -28,7 +32,7 @@ pub const WINDOW: usize = 32;
 
 /// The time at which a snapshot was taken, if it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
+pub enum SnapshotTime {
     /// The snapshot was taken at this time.
     At(DateTime<Utc>),
     /// The snapshot is dated in the future because a clock was wrong, so its real time is unknown.
@@ -40,7 +44,7 @@ pub enum Taken {
     Unknown,
 }
 
-impl Taken {
+impl SnapshotTime {
     /// Determines when a non-imported snapshot was taken from its ID. `stored_at` is the time at
     /// which its manifest was written, according to the storage backend's clock.
     #[must_use]
@@ -64,7 +68,11 @@ impl Taken {
 
     /// Determines when a snapshot was taken from its manifest.
     #[must_use]
-    pub fn of(manifest: &Manifest, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
+    pub fn from_manifest(
+        manifest: &Manifest,
+        stored_at: Option<DateTime<Utc>>,
+        now: DateTime<Utc>,
+    ) -> Self {
         match manifest.kind {
             ImageKind::Full => Self::captured(&manifest.id, stored_at, now),
             ImageKind::Imported => Self::imported(manifest.taken_at, now),
@@ -108,7 +116,7 @@ impl Taken {
 
 /// The verification status of a snapshot, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Proof {
+pub enum VerificationStatus {
     /// The most recent audit of the snapshot found corruption.
     Damaged,
     /// The manifest lists reasons why the snapshot may be outdated or inconsistent.
@@ -119,10 +127,10 @@ pub enum Proof {
     Audited,
 }
 
-impl Proof {
+impl VerificationStatus {
     /// Returns `true` if the snapshot is healthy, meaning neither corrupt nor suspect.
     #[must_use]
-    pub const fn is_sound(self) -> bool {
+    pub const fn is_healthy(self) -> bool {
         matches!(self, Self::ReadBack | Self::Audited)
     }
 }
@@ -133,7 +141,7 @@ pub struct Candidate {
     /// The snapshot ID.
     pub id: SnapshotId,
     /// The time at which the snapshot was taken.
-    pub taken: Taken,
+    pub taken: SnapshotTime,
     /// The ID of the etcd cluster that the snapshot came from, if known.
     pub cluster_id: Option<ClusterId>,
     /// Whether the snapshot was imported from a file.
@@ -141,22 +149,30 @@ pub struct Candidate {
     /// The stored size of the snapshot data, in bytes.
     pub stored_size: u64,
     /// The verification status of the snapshot.
-    pub proof: Proof,
+    pub proof: VerificationStatus,
 }
 
 impl Candidate {
     /// Summarizes a manifest. `stored_at` is the time at which the manifest was written, according
     /// to the storage backend's clock.
     #[must_use]
-    pub fn of(manifest: &Manifest, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
+    pub fn from_manifest(
+        manifest: &Manifest,
+        stored_at: Option<DateTime<Utc>>,
+        now: DateTime<Utc>,
+    ) -> Self {
         let is_healthy = manifest.suspect.is_empty();
         Self {
             id: manifest.id,
-            taken: Taken::of(manifest, stored_at, now),
+            taken: SnapshotTime::from_manifest(manifest, stored_at, now),
             cluster_id: manifest.cluster_id,
             imported: manifest.kind == ImageKind::Imported,
             stored_size: manifest.image.stored_size,
-            proof: if is_healthy { Proof::ReadBack } else { Proof::Suspect },
+            proof: if is_healthy {
+                VerificationStatus::ReadBack
+            } else {
+                VerificationStatus::Suspect
+            },
         }
     }
 }
@@ -191,7 +207,7 @@ pub fn newest(
 /// use.
 #[must_use]
 pub fn restorable(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Option<&Candidate> {
-    newest(snapshots, |snapshot| snapshot.cluster_id == cluster_id && snapshot.proof.is_sound())
+    newest(snapshots, |snapshot| snapshot.cluster_id == cluster_id && snapshot.proof.is_healthy())
 }
 
 /// Detects whether the etcd cluster was rolled back before `snapshot` was taken.
@@ -204,7 +220,10 @@ pub fn restorable(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Opt
 /// the same cluster ID is not reported forever. Snapshots that started less than [`SKEW`] apart are
 /// no evidence of a rollback, because they may have read etcd in the opposite order.
 #[must_use]
-pub fn went_back<'a>(sorted: &'a [Candidate], snapshot: &Candidate) -> Option<&'a Candidate> {
+pub fn find_rollback_before<'a>(
+    sorted: &'a [Candidate],
+    snapshot: &Candidate,
+) -> Option<&'a Candidate> {
     let cluster_id = snapshot.cluster_id?;
     let taken_at = snapshot.taken.time()?;
     let skew_cutoff = taken_at.checked_sub_signed(SKEW)?;
@@ -218,7 +237,7 @@ pub fn went_back<'a>(sorted: &'a [Candidate], snapshot: &Candidate) -> Option<&'
             is_comparable && other.taken.time().is_some_and(|time| time < cutoff)
         });
         let is_higher = |other: &&Candidate| {
-            other.proof.is_sound() && other.id.revision() > snapshot.id.revision()
+            other.proof.is_healthy() && other.id.revision() > snapshot.id.revision()
         };
         earlier.take(WINDOW).filter(is_higher).max_by_key(|other| other.id.revision())
     };
@@ -233,7 +252,7 @@ pub fn went_back<'a>(sorted: &'a [Candidate], snapshot: &Candidate) -> Option<&'
 /// Returns the healthy snapshot with the highest revision among the cluster's newest [`WINDOW`], if
 /// that revision is above `revision`. `sorted` must be ordered newest first.
 #[must_use]
-pub fn beyond(
+pub fn find_snapshot_above_revision(
     sorted: &[Candidate],
     cluster_id: ClusterId,
     revision: Revision,
@@ -241,7 +260,7 @@ pub fn beyond(
     let of_cluster = sorted
         .iter()
         .filter(|snapshot| snapshot.cluster_id == Some(cluster_id) && !snapshot.imported);
-    let healthy = of_cluster.take(WINDOW).filter(|snapshot| snapshot.proof.is_sound());
+    let healthy = of_cluster.take(WINDOW).filter(|snapshot| snapshot.proof.is_healthy());
     healthy
         .max_by_key(|snapshot| snapshot.id.revision())
         .filter(|snapshot| snapshot.id.revision() > revision)
@@ -262,15 +281,18 @@ fn protected_in_cluster(
     snapshots: &[Candidate],
     cluster: Option<ClusterId>,
 ) -> impl Iterator<Item = (SnapshotId, &'static str)> {
-    let newest_id = |accepts: &dyn Fn(Proof) -> bool| {
+    let newest_id = |accepts: &dyn Fn(VerificationStatus) -> bool| {
         newest(snapshots, |snapshot| snapshot.cluster_id == cluster && accepts(snapshot.proof))
             .map(|snapshot| snapshot.id)
     };
 
-    let audited = newest_id(&|proof| proof == Proof::Audited)
+    let audited = newest_id(&|proof| proof == VerificationStatus::Audited)
         .map(|id| (id, "newest snapshot that passed an audit"));
-    let healthy = newest_id(&Proof::is_sound).map(|id| (id, "newest healthy snapshot"));
-    let fallback = || newest_id(&|proof| proof != Proof::Damaged).or_else(|| newest_id(&|_| true));
+    let healthy =
+        newest_id(&VerificationStatus::is_healthy).map(|id| (id, "newest healthy snapshot"));
+    let fallback = || {
+        newest_id(&|proof| proof != VerificationStatus::Damaged).or_else(|| newest_id(&|_| true))
+    };
     let best =
         healthy.or_else(|| fallback().map(|id| (id, "newest snapshot (none is known to be good)")));
     audited.into_iter().chain(best)
@@ -320,7 +342,7 @@ impl Clusters {
     /// Finds the etcd clusters in the given recent snapshots, which may be in any order. Imported
     /// snapshots do not show which cluster is live, so they are used only as a fallback.
     #[must_use]
-    pub fn of(snapshots: &[Candidate]) -> Self {
+    pub fn from_snapshots(snapshots: &[Candidate]) -> Self {
         let has_cluster_id = |snapshot: &Candidate| snapshot.cluster_id.is_some();
         let captured = newest(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
         let newest = captured.or_else(|| newest(snapshots, has_cluster_id));
@@ -382,7 +404,7 @@ mod tests {
     use chrono::DateTime;
     use etcdr_schemas::{Revision, SnapshotId};
 
-    use super::{Proof, Taken, *};
+    use super::{SnapshotTime, VerificationStatus, *};
 
     const NOW: i64 = 1_795_000_000;
     const DAY: i64 = 86_400;
@@ -402,11 +424,11 @@ mod tests {
             let id = SnapshotId::new(time_at(60 * minutes), Revision(revision), 0);
             Candidate {
                 id,
-                taken: Taken::At(time_at(60 * minutes)),
+                taken: SnapshotTime::At(time_at(60 * minutes)),
                 cluster_id: Some(ClusterId(cluster)),
                 imported: false,
                 stored_size: 1,
-                proof: Proof::ReadBack,
+                proof: VerificationStatus::ReadBack,
             }
         };
         let higher = snapshot_at(-60, 100, 7);
@@ -420,17 +442,25 @@ mod tests {
             ("captures that overlapped", snapshot_at(-4, 100, 7), false),
             ("later", snapshot_at(60, 100, 7), false),
             ("imported", Candidate { imported: true, ..higher }, false),
-            ("suspect", Candidate { proof: Proof::Suspect, ..higher }, false),
-            ("damaged", Candidate { proof: Proof::Damaged, ..higher }, false),
-            ("dated ahead", Candidate { taken: Taken::Ahead { stored_at: None }, ..higher }, false),
+            ("suspect", Candidate { proof: VerificationStatus::Suspect, ..higher }, false),
+            ("damaged", Candidate { proof: VerificationStatus::Damaged, ..higher }, false),
+            (
+                "dated ahead",
+                Candidate { taken: SnapshotTime::Ahead { stored_at: None }, ..higher },
+                false,
+            ),
         ];
         for (name, earlier, expected) in cases {
             let snapshot = snapshot_at(0, 90, 7);
             let snapshots = [snapshot, earlier];
-            let evidence = went_back(&snapshots, &snapshot).map(|evidence| evidence.id);
+            let evidence = find_rollback_before(&snapshots, &snapshot).map(|evidence| evidence.id);
             assert_eq!(evidence, expected.then_some(earlier.id), "{name}");
             let imported = Candidate { imported: true, ..snapshot };
-            assert_eq!(went_back(&snapshots, &imported), None, "{name}: files are of any time");
+            assert_eq!(
+                find_rollback_before(&snapshots, &imported),
+                None,
+                "{name}: files are of any time"
+            );
         }
 
         let later =
@@ -440,7 +470,7 @@ mod tests {
             sort(&mut snapshots);
             let newest = snapshots[0];
             assert_eq!(
-                went_back(&snapshots, &newest).is_some(),
+                find_rollback_before(&snapshots, &newest).is_some(),
                 expected,
                 "{count} snapshots since"
             );
@@ -449,8 +479,8 @@ mod tests {
 
     #[test]
     fn snapshot_time_ignores_dates_from_a_wrong_clock() {
-        use Taken::At;
-        let ahead = |stored: i64| Taken::Ahead { stored_at: Some(time_at(stored)) };
+        use SnapshotTime::At;
+        let ahead = |stored: i64| SnapshotTime::Ahead { stored_at: Some(time_at(stored)) };
         // The time in the ID and the time of storage, in seconds from now, and the expected result.
         let cases = [
             ("taken and stored just now", 0, Some(1), At(time_at(0))),
@@ -464,39 +494,56 @@ mod tests {
             ("nobody knows when it was stored", -DAY, None, At(time_at(-DAY))),
         ];
         for (name, dated, stored, expected) in cases {
-            let taken = Taken::captured(&id(dated), stored.map(time_at), time_at(0));
+            let taken = SnapshotTime::captured(&id(dated), stored.map(time_at), time_at(0));
             assert_eq!(taken, expected, "{name}");
             assert!(taken.age(time_at(0)).is_none_or(|age| age >= Duration::zero()), "{name}");
         }
 
         let imports = [
             ("an old file", Some(-DAY), At(time_at(-DAY))),
-            ("no time at all is not now", None, Taken::Unknown),
-            ("a file from the future", Some(DAY), Taken::Ahead { stored_at: None }),
+            ("no time at all is not now", None, SnapshotTime::Unknown),
+            ("a file from the future", Some(DAY), SnapshotTime::Ahead { stored_at: None }),
         ];
         for (name, taken_at, expected) in imports {
-            assert_eq!(Taken::imported(taken_at.map(time_at), time_at(0)), expected, "{name}");
+            assert_eq!(
+                SnapshotTime::imported(taken_at.map(time_at), time_at(0)),
+                expected,
+                "{name}"
+            );
         }
         assert_eq!(ahead(0).age(time_at(0)), None, "a month ahead is no age of 0");
     }
 
-    fn candidate(seconds: i64, taken: Taken, cluster: u64, proof: Proof) -> Candidate {
+    fn candidate(
+        seconds: i64,
+        taken: SnapshotTime,
+        cluster: u64,
+        proof: VerificationStatus,
+    ) -> Candidate {
         let cluster_id = Some(ClusterId(cluster));
         Candidate { id: id(seconds), taken, cluster_id, imported: false, stored_size: 1, proof }
     }
 
     #[test]
     fn restorable_prefers_healthy_snapshots_with_a_known_time() {
-        let dated = |seconds, proof| candidate(seconds, Taken::At(time_at(seconds)), 7, proof);
-        let ahead =
-            |seconds| candidate(seconds, Taken::Ahead { stored_at: None }, 7, Proof::ReadBack);
-        let unknown = |seconds| candidate(seconds, Taken::Unknown, 7, Proof::ReadBack);
-        let healthy = dated(-20, Proof::ReadBack);
+        let dated =
+            |seconds, proof| candidate(seconds, SnapshotTime::At(time_at(seconds)), 7, proof);
+        let ahead = |seconds| {
+            candidate(
+                seconds,
+                SnapshotTime::Ahead { stored_at: None },
+                7,
+                VerificationStatus::ReadBack,
+            )
+        };
+        let unknown =
+            |seconds| candidate(seconds, SnapshotTime::Unknown, 7, VerificationStatus::ReadBack);
+        let healthy = dated(-20, VerificationStatus::ReadBack);
         let cases: [(&str, Vec<Candidate>, i64); 5] = [
-            ("the later one", vec![healthy, dated(-30, Proof::Audited)], -20),
+            ("the later one", vec![healthy, dated(-30, VerificationStatus::Audited)], -20),
             ("not the one from the future", vec![ahead(99), healthy, unknown(-1)], -20),
-            ("not a suspect one", vec![dated(-1, Proof::Suspect), healthy], -20),
-            ("not a damaged one", vec![healthy, dated(-1, Proof::Damaged)], -20),
+            ("not a suspect one", vec![dated(-1, VerificationStatus::Suspect), healthy], -20),
+            ("not a damaged one", vec![healthy, dated(-1, VerificationStatus::Damaged)], -20),
             ("one from the future before one without a time", vec![unknown(-1), ahead(99)], 99),
         ];
         for (name, snapshots, expected) in cases {
@@ -504,7 +551,8 @@ mod tests {
             assert_eq!(selected, Some(id(expected)), "{name}");
         }
         assert_eq!(restorable(&[healthy], Some(ClusterId(8))), None, "another cluster's");
-        let mut snapshots = vec![unknown(-1), ahead(99), dated(-30, Proof::ReadBack), healthy];
+        let mut snapshots =
+            vec![unknown(-1), ahead(99), dated(-30, VerificationStatus::ReadBack), healthy];
         sort(&mut snapshots);
         let ids: Vec<_> = snapshots.iter().map(|snapshot| snapshot.id).collect();
         assert_eq!(ids, [id(-20), id(-30), id(99), id(-1)]);
@@ -521,15 +569,15 @@ mod tests {
                 continue;
             }
             let time = DateTime::from_timestamp(1_795_000_000 + n as i64 * 60, 0).unwrap();
-            let future = Taken::Ahead { stored_at: Some(time) };
-            let taken = if is_ahead { future } else { Taken::At(time) };
+            let future = SnapshotTime::Ahead { stored_at: Some(time) };
+            let taken = if is_ahead { future } else { SnapshotTime::At(time) };
             snapshots.push(Candidate {
                 id: SnapshotId::new(time, Revision(1), 0),
                 taken,
                 cluster_id: Some(ClusterId(u64::from(letter.to_ascii_lowercase()))),
                 imported: letter.is_ascii_uppercase(),
                 stored_size: 1,
-                proof: Proof::ReadBack,
+                proof: VerificationStatus::ReadBack,
             });
             is_ahead = false;
         }
@@ -562,14 +610,14 @@ mod tests {
             ("!baa", "a", "", false),
         ];
         for (pattern, current, interleaved, ambiguous) in cases {
-            let clusters = Clusters::of(&snapshots_from_pattern(pattern));
+            let clusters = Clusters::from_snapshots(&snapshots_from_pattern(pattern));
             assert_eq!(cluster_letters(&clusters.current), current, "{pattern}");
             assert_eq!(cluster_letters(&clusters.interleaved), interleaved, "{pattern}");
             assert_eq!(clusters.ambiguous().is_some(), ambiguous, "{pattern}");
         }
         let long = format!("ab{}", "a".repeat(WINDOW));
         assert!(
-            Clusters::of(&snapshots_from_pattern(&long)).interleaved.is_empty(),
+            Clusters::from_snapshots(&snapshots_from_pattern(&long)).interleaved.is_empty(),
             "beyond the window"
         );
     }

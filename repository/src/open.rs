@@ -14,17 +14,17 @@ use crate::bridge;
 use crate::error::{Error, Result, StoreFault};
 use crate::image::SealedImage;
 use crate::image::opened::StoredBytes;
-use crate::image::pieces::{Division, PieceHasher, Pieces};
+use crate::image::pieces::{PieceChecksums, PieceHasher, PieceLayout};
 use crate::keys::Identities;
 use crate::layout;
 use crate::repository::Repository;
-use crate::store::fetch::Object;
+use crate::store::fetch::RangeReader;
 use crate::store::upload::RangeSize;
 
 /// The result of loading a snapshot's chunk checksums.
 enum ChunkChecksums {
     /// The checksum list exists and matches the manifest.
-    Valid(Pieces),
+    Valid(PieceChecksums),
     /// The manifest does not reference a checksum list, because version 0.1 wrote it.
     NotRecorded,
     /// The checksum list is missing or does not match the manifest.
@@ -43,7 +43,7 @@ impl Repository {
     /// if the data cannot be decrypted. Also returns [`Error::ImageMissing`],
     /// [`Error::SizeMismatch`], [`Error::DigestMismatch`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn open_image(&self, image: &Image, identities: &Identities) -> Result<SealedImage> {
-        let object = self.object(parse_image_key(image)?, image.stored_size).await?;
+        let object = self.open_object(parse_image_key(image)?, image.stored_size).await?;
         let checksums = self.load_pieces(image).await?;
         let lacks_checksums = matches!(checksums, ChunkChecksums::NotRecorded);
         let pieces = match checksums {
@@ -72,8 +72,11 @@ impl Repository {
     /// Returns a reader that verifies the stored bytes before yielding them, along with the chunk
     /// checksums. If there is no usable checksum list, the whole object is read first to recompute
     /// it.
-    pub(crate) async fn checked_bytes(&self, image: &Image) -> Result<(StoredBytes, Pieces)> {
-        let object = self.object(parse_image_key(image)?, image.stored_size).await?;
+    pub(crate) async fn open_verified_bytes(
+        &self,
+        image: &Image,
+    ) -> Result<(StoredBytes, PieceChecksums)> {
+        let object = self.open_object(parse_image_key(image)?, image.stored_size).await?;
         let pieces = match self.load_pieces(image).await? {
             ChunkChecksums::Valid(pieces) => pieces,
             ChunkChecksums::NotRecorded | ChunkChecksums::Unusable(_) => {
@@ -95,7 +98,7 @@ impl Repository {
         image: &Image,
         progress: &dyn Progress,
     ) -> Result<Option<Error>> {
-        let object = self.object(parse_image_key(image)?, image.stored_size).await?;
+        let object = self.open_object(parse_image_key(image)?, image.stored_size).await?;
         let (pieces, checksum_list_error) = match self.load_pieces(image).await? {
             ChunkChecksums::Valid(pieces) => (Some(pieces), None),
             ChunkChecksums::NotRecorded => (None, None),
@@ -107,7 +110,7 @@ impl Repository {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
         });
-        let (_, actual) = bridge::digest(stream).await?;
+        let (_, actual) = bridge::hash_stream(stream).await?;
         check_stored_checksum(image, actual)?;
         Ok(checksum_list_error)
     }
@@ -125,18 +128,19 @@ impl Repository {
     }
 
     /// Opens an object for reading, and checks that it has the expected size.
-    pub(crate) async fn object(&self, key: Path, size: u64) -> Result<Object> {
-        let range_size = RangeSize::of(&self.location);
+    pub(crate) async fn open_object(&self, key: Path, size: u64) -> Result<RangeReader> {
+        let range_size = RangeSize::for_location(&self.location);
         let simulate_corruption = self.damaged_image.as_deref() == Some(key.as_ref());
-        let object = Object::open(self.store.clone(), key, size, self.patience.clone(), range_size);
-        Ok(if simulate_corruption { object.await?.damaged() } else { object.await? })
+        let object =
+            RangeReader::open(self.store.clone(), key, size, self.patience.clone(), range_size);
+        Ok(if simulate_corruption { object.await?.with_simulated_damage() } else { object.await? })
     }
 
     /// Loads the chunk checksums that the manifest references. The list is parsed only after its
     /// own checksum has matched.
     async fn load_pieces(&self, image: &Image) -> Result<ChunkChecksums> {
         let Some(list) = &image.pieces else { return Ok(ChunkChecksums::NotRecorded) };
-        Division::of(image, list)?;
+        PieceLayout::from_manifest(image, list)?;
 
         let key = Path::from(list.key.as_str());
         let cluster = parse_cluster_name(image);
@@ -148,7 +152,7 @@ impl Repository {
         }
 
         let read = self.read_small(&key, list.size).await;
-        match read.and_then(|text| Pieces::parse(image, list, &text)) {
+        match read.and_then(|text| PieceChecksums::parse(image, list, &text)) {
             Ok(pieces) => Ok(ChunkChecksums::Valid(pieces)),
             Err(error @ (Error::DigestMismatch { .. } | Error::Damaged { .. })) => {
                 Ok(ChunkChecksums::Unusable(error))
@@ -163,7 +167,7 @@ impl Repository {
 
 /// Recomputes the chunk checksums by reading the whole object, which must match the SHA-256 in the
 /// manifest.
-async fn recompute_pieces(image: &Image, object: &Object) -> Result<Pieces> {
+async fn recompute_pieces(image: &Image, object: &RangeReader) -> Result<PieceChecksums> {
     let handle = Handle::current();
     let header_error = |error| Error::damaged(&image.key, format!("{error}"));
 
@@ -171,7 +175,7 @@ async fn recompute_pieces(image: &Image, object: &Object) -> Result<Pieces> {
     let mut hashers = (RunningSha256::new(), PieceHasher::new(image.codec.encryption.is_some()));
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
-        let hashing = bridge::blocking(&handle, move || {
+        let hashing = bridge::spawn_blocking(&handle, move || {
             let (mut object_hasher, mut piece_hasher) = hashers;
             object_hasher.update(&chunk);
             let update_result = piece_hasher.update(&chunk);

@@ -12,13 +12,13 @@ use futures_util::StreamExt as _;
 use object_store::ObjectMeta;
 
 use crate::cache::Stamp;
-use crate::catalog::{Listing, Shown};
+use crate::catalog::{Listing, ManifestStamps};
 use crate::error::Result;
 use crate::layout::{self, AuditReportName, KeyKind};
 use crate::newest::WINDOW;
 use crate::repository::Repository;
 use crate::segments::ListedSegment;
-use crate::store::retry::retried;
+use crate::store::retry::with_retries;
 
 /// The maximum number of objects of each kind that an overview retains.
 const MAX_OBJECTS_PER_KIND: usize = 4 * WINDOW;
@@ -49,8 +49,8 @@ impl Repository {
     /// Returns [`crate::Error::Store`] if the listing fails.
     pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
         let prefix = layout::cluster(cluster);
-        retried(&self.patience, || async {
-            let mut entries = self.under(&prefix);
+        with_retries(&self.patience, || async {
+            let mut entries = self.list_prefix(&prefix);
             let mut overview = Overview::default();
             while let Some(entry) = entries.next().await {
                 overview.add_object(cluster, entry?);
@@ -70,10 +70,14 @@ impl Overview {
             KeyKind::Manifest(id) => {
                 self.snapshots += 1;
                 insert_bounded(&mut self.listing.stored_at, id, modified);
-                self.update_stamps(id, |stamps| stamps.manifest = Some(Stamp::of(&entry)));
+                self.update_stamps(id, |stamps| {
+                    stamps.manifest = Some(Stamp::from_metadata(&entry));
+                });
             }
             KeyKind::Signature(id) => {
-                self.update_stamps(id, |stamps| stamps.signature = Some(Stamp::of(&entry)));
+                self.update_stamps(id, |stamps| {
+                    stamps.signature = Some(Stamp::from_metadata(&entry));
+                });
             }
             KeyKind::Image => insert_bounded(&mut self.images, entry.location.into(), entry.size),
             KeyKind::DrillReport(id) => insert_bounded(&mut self.drills, id, modified),
@@ -83,7 +87,7 @@ impl Overview {
         }
     }
 
-    fn update_stamps(&mut self, id: SnapshotId, update: impl FnOnce(&mut Shown)) {
+    fn update_stamps(&mut self, id: SnapshotId, update: impl FnOnce(&mut ManifestStamps)) {
         let mut stamps = self.listing.shown.get(&id).copied().unwrap_or_default();
         update(&mut stamps);
         insert_bounded(&mut self.listing.shown, id, stamps);
@@ -93,7 +97,7 @@ impl Overview {
         let ObjectMeta { location: key, last_modified: modified, size, .. } = entry;
         let Some(first) = layout::parse_stream_segment(&key) else { return };
 
-        let is_pack = key.prefix_matches(&layout::histories_of(cluster, SegmentKind::Pack));
+        let is_pack = key.prefix_matches(&layout::segments_prefix(cluster, SegmentKind::Pack));
         let kind = if is_pack { SegmentKind::Pack } else { SegmentKind::Live };
         let segment = ListedSegment { kind, first, size, modified, key };
 

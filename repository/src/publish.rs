@@ -8,12 +8,14 @@ use futures_util::StreamExt as _;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 
-use crate::catalog::Recent;
-use crate::error::WRITE;
+use crate::catalog::RecentSnapshots;
+use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
 use crate::image::opened::StoredBytes;
 use crate::image::seal::Tap;
-use crate::image::{Described, ImageUpload, ProvenImage, SealOptions, StagedImage, StoredImage};
+use crate::image::{
+    ImageDescription, ImageUpload, ProvenImage, SealOptions, StagedImage, StoredImage,
+};
 use crate::layout;
 use crate::newest::{self, Candidate, Succession};
 use crate::repository::Repository;
@@ -67,7 +69,7 @@ impl Repository {
         tap: T,
     ) -> Result<ImageUpload<T>> {
         let key = layout::staging(cluster, started_at, nonce);
-        let part_size = PartSize::of(&self.location);
+        let part_size = PartSize::for_location(&self.location);
         ImageUpload::begin(
             self.store.clone(),
             cluster.clone(),
@@ -97,7 +99,7 @@ impl Repository {
         // Object stores cannot rename, so this is a copy followed by a delete. If the delete is
         // forbidden or frees no space, the data would be stored twice. The staging key works just
         // as well.
-        if !self.may_delete(from).await || self.keeps_deleted(from).await {
+        if !self.may_delete(from).await || self.retains_deleted_objects(from).await {
             tracing::debug!(
                 key = %from,
                 "leaving the snapshot data under its upload name to avoid storing it twice"
@@ -105,14 +107,14 @@ impl Repository {
             return Ok(StoredImage { image: described, id });
         }
 
-        match self.copy_new(from, &target, described.sealed.stored_size).await {
+        match self.copy_if_absent(from, &target, described.stored.stored_size).await {
             Err(error) if error.store_fault() == Some(StoreFault::Exists) => {
                 Err(Error::AlreadyExists { key: target.to_string() })
             }
             Err(error @ Error::AlreadyExists { .. }) => Err(error),
             Err(error) => {
                 // On a file system without hard links, this happens on every save, so do not warn.
-                if error.store_fault().is_some_and(StoreFault::lacks_condition) {
+                if error.store_fault().is_some_and(StoreFault::lacks_conditional_writes) {
                     tracing::debug!(
                         %error,
                         key = %from,
@@ -135,7 +137,7 @@ impl Repository {
                         "cannot delete the temporary copy of the snapshot data"
                     );
                 }
-                Ok(StoredImage { image: Described { key: target, ..described }, id })
+                Ok(StoredImage { image: ImageDescription { key: target, ..described }, id })
             }
         }
     }
@@ -150,9 +152,9 @@ impl Repository {
     /// [`Error::Store`].
     pub async fn read_back(&self, stored: &StoredImage) -> Result<ProvenImage> {
         let image = stored.image.clone();
-        let pieces = &image.sealed.pieces;
+        let pieces = &image.stored.pieces;
 
-        let object = self.object(image.key.clone(), image.sealed.stored_size).await?;
+        let object = self.open_object(image.key.clone(), image.stored.stored_size).await?;
         let object = StoredBytes::new(object, image.key.as_ref(), Some(pieces.clone()));
         let mut stream = object.stream(&Handle::current());
         while let Some(piece) = stream.next().await {
@@ -162,7 +164,7 @@ impl Repository {
         let key = layout::pieces(&image.cluster, &stored.id);
         let text = Bytes::from(pieces.to_text());
         self.create(&key, &text).await?;
-        let pieces = pieces.listed(key.to_string(), &text);
+        let pieces = pieces.to_piece_list(key.to_string(), &text);
         Ok(ProvenImage { image, pieces })
     }
 
@@ -188,7 +190,10 @@ impl Repository {
             succession = relation;
             manifest.previous_manifest_sha256 = manifest.previous_manifest_sha256.or(previous);
         }
-        Ok(Committed { manifest: self.commit_as_it_is(manifest, signing_key).await?, succession })
+        Ok(Committed {
+            manifest: self.commit_without_relinking(manifest, signing_key).await?,
+            succession,
+        })
     }
 
     /// Commits a snapshot like [`Repository::commit`], but leaves its link to the previous manifest
@@ -196,7 +201,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns the same errors as [`Repository::commit`].
-    pub async fn commit_as_it_is(
+    pub async fn commit_without_relinking(
         &self,
         mut manifest: Manifest,
         signing_key: Option<&SigningKey>,
@@ -247,14 +252,14 @@ impl Repository {
     /// delete also fails, `error` is wrapped in [`Error::CommitUnsure`].
     async fn roll_back_commit(&self, manifest_key: &Path, id: SnapshotId, error: Error) -> Error {
         let was_rejected = match &error {
-            Error::Store { operation, .. } => *operation == WRITE && error.is_permanent(),
+            Error::Store { operation, .. } => *operation == WRITE_OPERATION && error.is_permanent(),
             _ => matches!(error, Error::AlreadyExists { .. }),
         };
         if was_rejected {
             return error;
         }
 
-        match self.remove(manifest_key).await {
+        match self.delete_and_verify(manifest_key).await {
             Ok(_) => error,
             Err(_) => Error::CommitUnsure { id, cause: Box::new(error) },
         }
@@ -269,8 +274,9 @@ impl Repository {
     ) -> Result<(Option<Sha256Digest>, Succession)> {
         let mut listing = self.list(&manifest.cluster).await?;
         listing.ids.retain(|id| *id != manifest.id);
-        let mut recent = Recent::of(self, &manifest.cluster, &listing, manifest.finished_at);
-        recent.until_usable().await?;
+        let mut recent =
+            RecentSnapshots::new(self, &manifest.cluster, &listing, manifest.finished_at);
+        recent.load_until_usable().await?;
 
         let candidates = recent.candidates();
         // Skip snapshots that are dated in the future, or every later snapshot would link to them.

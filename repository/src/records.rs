@@ -20,9 +20,9 @@ use serde::de::DeserializeOwned;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
 use crate::repository::Repository;
-use crate::sign::{MAX_TEXT, SigningKey, Subject};
-use crate::store::objects::Proven;
-use crate::store::retry::retried;
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, SigningKey, Subject};
+use crate::store::objects::VerifiedWrite;
+use crate::store::retry::with_retries;
 
 /// A type that is stored in the repository as a small JSON object.
 pub(crate) trait Record: Serialize + DeserializeOwned {
@@ -107,13 +107,13 @@ impl Repository {
         subject: &Subject,
     ) -> Result<Bytes> {
         let bytes = self.read_small(key, limit).await?;
-        self.check_signed(key, subject, &bytes).await?;
+        self.verify_object_signature(key, subject, &bytes).await?;
         Ok(bytes)
     }
 
     /// Verifies the signature of the object at `key` if a public key is configured. Fails with
     /// [`Error::Damaged`] if the signature is missing or does not match `bytes`.
-    pub(crate) async fn check_signed(
+    pub(crate) async fn verify_object_signature(
         &self,
         key: &Path,
         subject: &Subject,
@@ -121,7 +121,9 @@ impl Repository {
     ) -> Result<()> {
         let Some(public_key) = &self.public_key else { return Ok(()) };
 
-        let signature = optional(self.read_small(&layout::signature_of(key), MAX_TEXT).await)?;
+        let signature = none_if_missing(
+            self.read_small(&layout::signature_of(key), MAX_MINISIGN_FILE_BYTES).await,
+        )?;
         let signature = signature.ok_or_else(|| Error::damaged(key, "it is not signed"))?;
         let verified = public_key.verify(subject, bytes, &signature);
         verified.map_err(|error| Error::damaged(key, format!("invalid signature: {error}")))
@@ -130,7 +132,7 @@ impl Repository {
     /// Creates a record with a conditional write. Returns `false` if another writer created it
     /// first.
     pub(crate) async fn create_record(&self, key: &Path, record: &impl Record) -> Result<bool> {
-        is_first(self.create(key, &record.encode(key)?).await)
+        was_created(self.create(key, &record.encode(key)?).await)
     }
 
     /// Writes a record, overwriting any existing object.
@@ -158,8 +160,8 @@ impl Repository {
         limit: usize,
         parse: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Vec<T>> {
-        retried(&self.patience, || async {
-            let mut entries = self.under(prefix);
+        with_retries(&self.patience, || async {
+            let mut entries = self.list_prefix(prefix);
             let mut records = Vec::new();
             while records.len() < limit
                 && let Some(entry) = entries.next().await
@@ -177,8 +179,8 @@ impl Repository {
         prefix: &Path,
         parse: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Option<T>> {
-        retried(&self.patience, || async {
-            let mut entries = self.under(prefix);
+        with_retries(&self.patience, || async {
+            let mut entries = self.list_prefix(prefix);
             let mut last = None;
             while let Some(entry) = entries.next().await {
                 last = last.max(parse(entry?));
@@ -190,7 +192,7 @@ impl Repository {
 }
 
 /// Converts a "not found" error into `Ok(None)`.
-pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
+pub(crate) fn none_if_missing<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
         result => result.map(Some),
@@ -199,7 +201,7 @@ pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
 
 /// Converts the result of a conditional write into `true` if it created the object, or `false` if
 /// the object already existed.
-pub(crate) fn is_first(created: Result<Proven>) -> Result<bool> {
+pub(crate) fn was_created(created: Result<VerifiedWrite>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),
         Err(Error::AlreadyExists { .. }) => Ok(false),

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::error::{Error, Result};
 use crate::layout;
-use crate::records::{Record, optional};
+use crate::records::{Record, none_if_missing};
 use crate::repository::Repository;
 use crate::sign::{SigningKey, Subject};
 
@@ -52,7 +52,7 @@ impl Repository {
     ) -> Result<()> {
         let key = layout::loss(cluster, lost, member);
         if self.head(&key).await?.is_some() {
-            self.remove(&key).await?;
+            self.delete_and_verify(&key).await?;
         }
         Ok(())
     }
@@ -132,15 +132,17 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if the request fails.
-    pub async fn note_started(
+    pub async fn record_started(
         &self,
         cluster: &ClusterName,
         plan: &RecoveryPlan,
         member: &str,
     ) -> Result<bool> {
-        let Some(key) = layout::started(cluster, plan.lost, member) else { return Ok(false) };
+        let Some(key) = layout::started_marker(cluster, plan.lost, member) else {
+            return Ok(false);
+        };
         let text = format!("{{\"cluster_id\":\"{}\",\"member\":{member:?}}}\n", plan.cluster_id);
-        match self.create_blindly(&key, &Bytes::from(text)).await {
+        match self.create_without_precheck(&key, &Bytes::from(text)).await {
             // This includes an identical record from an earlier run.
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. }) => Ok(false),
@@ -158,7 +160,7 @@ impl Repository {
         plan: &RecoveryPlan,
         member: &str,
     ) -> Result<bool> {
-        match layout::started(cluster, plan.lost, member) {
+        match layout::started_marker(cluster, plan.lost, member) {
             Some(key) => Ok(self.head(&key).await?.is_some()),
             None => Ok(true),
         }
@@ -191,7 +193,7 @@ impl Repository {
     /// not exist.
     async fn read_recovery_record<T: Record>(&self, key: &Path) -> Result<Option<T>> {
         let read = self.read_signed(key, T::MAX_BYTES, &Subject::recovery(key)).await;
-        let Some(bytes) = optional(read)? else { return Ok(None) };
+        let Some(bytes) = none_if_missing(read)? else { return Ok(None) };
 
         // The signature covers only the key, which is the same in other repositories.
         if let Ok(RecordOrigin { repository_id: Some(origin_id) }) = serde_json::from_slice(&bytes)

@@ -9,9 +9,9 @@ use etcdr_schemas::report::SignatureState;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout::{self, ReportName};
-use crate::records::optional;
+use crate::records::none_if_missing;
 use crate::repository::Repository;
-use crate::sign::{MAX_TEXT, PublicKey, SignatureError, SigningKey, Subject};
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, PublicKey, SignatureError, SigningKey, Subject};
 
 /// The maximum number of reports of one kind that can be listed.
 const MAX_REPORTS: usize = 200_000;
@@ -65,12 +65,12 @@ impl Repository {
         extra_keys: &[PublicKey],
     ) -> Result<Option<StoredReport>> {
         let key = layout::report(cluster, name);
-        let Some(bytes) = optional(self.read_small(&key, N::MAX_BYTES).await)? else {
+        let Some(bytes) = none_if_missing(self.read_small(&key, N::MAX_BYTES).await)? else {
             return Ok(None);
         };
 
         let signature_key = layout::report_signature(cluster, name);
-        let signature = match self.read_small(&signature_key, MAX_TEXT).await {
+        let signature = match self.read_small(&signature_key, MAX_MINISIGN_FILE_BYTES).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 SignatureState::Unsigned
             }

@@ -19,10 +19,10 @@ use crate::keys::Recipients;
 use crate::layout;
 use crate::sign::{PublicKey, SigningKey};
 use crate::store::location::{Location, StoreKind, StoreOptions};
-use crate::store::objects::{self, Proven, WriteCondition, read_small};
-use crate::store::retry::{Patience, in_time, retried, retried_with};
-use crate::store::unfinished::Uploads;
-use crate::store::{self, Opened, Store};
+use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small};
+use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
+use crate::store::unfinished::IncompleteUploads;
+use crate::store::{self, OpenedStore, Store};
 
 mod signed;
 
@@ -39,7 +39,7 @@ const MAX_INFO_BYTES: u64 = 1 << 20;
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Store,
-    pub(crate) uploads: Uploads,
+    pub(crate) uploads: IncompleteUploads,
     pub(crate) location: Location,
     pub(crate) info: Arc<RepositoryInfo>,
     /// The exact bytes of `etcdr.json`, which its signature covers.
@@ -48,17 +48,17 @@ pub struct Repository {
     pinned_id: Option<Arc<str>>,
     /// Cached copy record lookups, by cluster and source repository ID. The value is `true` if
     /// backups were deliberately copied from that repository.
-    pub(crate) copies: Arc<Mutex<BTreeMap<(ClusterName, String), bool>>>,
+    pub(crate) copy_record_cache: Arc<Mutex<BTreeMap<(ClusterName, String), bool>>>,
     pub(crate) public_key: Option<PublicKey>,
     /// The key that signs deletion log pages and timeline records.
     pub(crate) signer: Option<Arc<SigningKey>>,
-    pub(crate) patience: Patience,
+    pub(crate) patience: RetryPolicy,
     /// Whether the storage backend was found to ignore conditional writes after `init`.
     ignores_write_condition: bool,
     /// The local cache of manifests and signatures, if enabled.
     pub(crate) cache: Option<Cache>,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
-    pub(crate) deletes: Arc<OnceCell<bool>>,
+    pub(crate) delete_permission: Arc<OnceCell<bool>>,
     /// The key of the snapshot data whose reads simulate corruption, for drills.
     pub(crate) damaged_image: Option<Arc<str>>,
 }
@@ -78,8 +78,8 @@ impl Repository {
         info: RepositoryInfo,
     ) -> Result<Self> {
         validate_recipients(&info)?;
-        let Opened { store, uploads } = store::reach(location, options, true).await?;
-        let repository = Self::init_on(store, location, store::patience(options), info).await?;
+        let OpenedStore { store, uploads } = store::open_store(location, options, true).await?;
+        let repository = Self::init_on(store, location, store::retry_policy(options), info).await?;
         Ok(Self { uploads, ..repository })
     }
 
@@ -90,12 +90,12 @@ impl Repository {
     pub async fn init_on(
         store: Store,
         location: &Location,
-        patience: Patience,
+        patience: RetryPolicy,
         info: RepositoryInfo,
     ) -> Result<Self> {
         validate_recipients(&info)?;
 
-        let written = signed::write_first(store.as_ref(), &info_key(), &patience, info).await;
+        let written = signed::create_info_file(store.as_ref(), &info_key(), &patience, info).await;
         match written.map_err(|error| explain_missing(location, error)) {
             Ok((info, bytes)) => Ok(Self::new(store, location, info, bytes, patience)),
             Err(Error::AlreadyExists { .. }) => Err(Error::AlreadyRepository {
@@ -113,8 +113,8 @@ impl Repository {
     /// bucket does not exist, [`Error::UnknownFormat`] if the format is newer than this version
     /// supports, and [`Error::Store`] if the storage backend is unreachable or denies the request.
     pub async fn open(location: &Location, options: &StoreOptions) -> Result<Self> {
-        let Opened { store, uploads } = store::reach(location, options, false).await?;
-        let repository = Self::open_on(store, location, store::patience(options)).await?;
+        let OpenedStore { store, uploads } = store::open_store(location, options, false).await?;
+        let repository = Self::open_on(store, location, store::retry_policy(options)).await?;
         Ok(Self { uploads, ..repository })
     }
 
@@ -124,7 +124,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns the same errors as [`Repository::open`].
-    pub async fn open_on(store: Store, location: &Location, patience: Patience) -> Result<Self> {
+    pub async fn open_on(store: Store, location: &Location, patience: RetryPolicy) -> Result<Self> {
         let read = read_small(store.as_ref(), &info_key(), MAX_INFO_BYTES, &patience).await;
         let bytes = read.map_err(|error| explain_missing(location, error))?;
         let info = parse_info(location, &bytes)?;
@@ -136,22 +136,22 @@ impl Repository {
         location: &Location,
         info: RepositoryInfo,
         info_bytes: Bytes,
-        patience: Patience,
+        patience: RetryPolicy,
     ) -> Self {
         Self {
             store,
-            uploads: Uploads::Unlisted,
+            uploads: IncompleteUploads::Unsupported,
             location: location.clone(),
             info: Arc::new(info),
             info_bytes,
             pinned_id: None,
-            copies: Arc::default(),
+            copy_record_cache: Arc::default(),
             public_key: None,
             signer: None,
             patience,
             ignores_write_condition: false,
             cache: None,
-            deletes: Arc::default(),
+            delete_permission: Arc::default(),
             damaged_image: None,
         }
     }
@@ -275,7 +275,7 @@ impl Repository {
         if self.info.unencrypted && self.info.recipients.is_empty() {
             return Ok(None);
         }
-        Recipients::parse_each(&self.info.recipients).map(Some)
+        Recipients::parse_allowing_mixed(&self.info.recipients).map(Some)
     }
 }
 
@@ -344,20 +344,24 @@ impl Repository {
     }
 
     /// Creates an object, or fails with [`Error::AlreadyExists`] if the key is taken.
-    pub(crate) async fn create(&self, key: &Path, bytes: &Bytes) -> Result<Proven> {
+    pub(crate) async fn create(&self, key: &Path, bytes: &Bytes) -> Result<VerifiedWrite> {
         let store = self.writable_store().await?;
         let condition = self.write_condition();
         objects::create(store, key, bytes, &self.patience, condition).await
     }
 
     /// Creates an object with a conditional write, without first checking whether it exists.
-    pub(crate) async fn create_blindly(&self, key: &Path, bytes: &Bytes) -> Result<Proven> {
+    pub(crate) async fn create_without_precheck(
+        &self,
+        key: &Path,
+        bytes: &Bytes,
+    ) -> Result<VerifiedWrite> {
         let store = self.writable_store().await?;
         objects::create(store, key, bytes, &self.patience, WriteCondition::Kept).await
     }
 
     /// Writes an object, overwriting any existing object.
-    pub(crate) async fn put(&self, key: &Path, bytes: &Bytes) -> Result<Proven> {
+    pub(crate) async fn put(&self, key: &Path, bytes: &Bytes) -> Result<VerifiedWrite> {
         objects::put(self.writable_store().await?, key, bytes, &self.patience).await
     }
 
@@ -367,22 +371,22 @@ impl Repository {
     }
 
     /// Reads a whole object of at most `limit` bytes, and returns it with its version.
-    pub(crate) async fn read_version(
+    pub(crate) async fn read_with_version(
         &self,
         key: &Path,
         limit: u64,
     ) -> Result<(Bytes, UpdateVersion)> {
-        objects::read_version(self.store.as_ref(), key, limit, &self.patience).await
+        objects::read_with_version(self.store.as_ref(), key, limit, &self.patience).await
     }
 
     /// Overwrites an object if it still has the given version. Fails with [`Error::AlreadyExists`]
     /// if the object has changed.
-    pub(crate) async fn put_in_place_of(
+    pub(crate) async fn put_if_version(
         &self,
         key: &Path,
         bytes: &Bytes,
         version: &UpdateVersion,
-    ) -> Result<Proven> {
+    ) -> Result<VerifiedWrite> {
         objects::replace(self.writable_store().await?, key, bytes, version, &self.patience).await
     }
 
@@ -421,27 +425,33 @@ impl Repository {
     }
 
     /// Streams the metadata of all objects under `prefix`. The caller must retry a failed listing.
-    pub(crate) fn under<'a>(
+    pub(crate) fn list_prefix<'a>(
         &'a self,
         prefix: &'a Path,
     ) -> impl Stream<Item = Result<ObjectMeta>> + Send + Unpin + 'a {
-        objects::under(self.store.as_ref(), prefix, &self.patience)
+        objects::list_prefix(self.store.as_ref(), prefix, &self.patience)
     }
 
     /// Lists the objects and directories directly under `prefix`, or under the root if it is
     /// `None`.
-    pub(crate) async fn folder(&self, prefix: Option<&Path>) -> Result<ListResult> {
+    pub(crate) async fn list_directory(&self, prefix: Option<&Path>) -> Result<ListResult> {
         let display_name = prefix.map_or_else(|| self.location.to_string(), ToString::to_string);
-        retried(&self.patience, || {
-            in_time(&self.patience, "list", &display_name, self.store.list_with_delimiter(prefix))
+        with_retries(&self.patience, || {
+            with_timeout(
+                &self.patience,
+                "list",
+                &display_name,
+                self.store.list_with_delimiter(prefix),
+            )
         })
         .await
     }
 
     /// Returns an object's metadata, or `None` if the object does not exist.
     pub(crate) async fn head(&self, key: &Path) -> Result<Option<ObjectMeta>> {
-        let head =
-            retried(&self.patience, || in_time(&self.patience, "stat", key, self.store.head(key)));
+        let head = with_retries(&self.patience, || {
+            with_timeout(&self.patience, "stat", key, self.store.head(key))
+        });
         match head.await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
             other => other.map(Some),
@@ -450,8 +460,8 @@ impl Repository {
 
     /// Deletes an object. Returns `false` if the storage backend reports that it did not exist.
     pub(crate) async fn delete(&self, key: &Path) -> Result<bool> {
-        let deleted = retried(&self.patience, || {
-            in_time(&self.patience, "delete", key, self.store.delete(key))
+        let deleted = with_retries(&self.patience, || {
+            with_timeout(&self.patience, "delete", key, self.store.delete(key))
         });
         match deleted.await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(false),
@@ -460,7 +470,7 @@ impl Repository {
     }
 
     /// Deletes an object like [`Repository::delete`], then verifies that the object is gone.
-    pub(crate) async fn remove(&self, key: &Path) -> Result<bool> {
+    pub(crate) async fn delete_and_verify(&self, key: &Path) -> Result<bool> {
         objects::remove(self.store.as_ref(), key, &self.patience).await
     }
 
@@ -469,9 +479,9 @@ impl Repository {
     /// If the storage backend has no conditional copy, checks for the target first. That check is
     /// not atomic, but the random part of a snapshot ID keeps concurrent writers from sharing a
     /// key.
-    pub(crate) async fn copy_new(&self, from: &Path, to: &Path, size: u64) -> Result<()> {
-        let conditional_copy = retried_with(&self.patience, size, || {
-            in_time(&self.patience, "copy", from, self.store.copy_if_not_exists(from, to))
+    pub(crate) async fn copy_if_absent(&self, from: &Path, to: &Path, size: u64) -> Result<()> {
+        let conditional_copy = with_transfer_retries(&self.patience, size, || {
+            with_timeout(&self.patience, "copy", from, self.store.copy_if_not_exists(from, to))
         });
         match conditional_copy.await {
             Err(error) if error.store_fault() == Some(StoreFault::Unsupported) => {}
@@ -481,8 +491,8 @@ impl Repository {
         if self.head(to).await?.is_some() {
             return Err(Error::AlreadyExists { key: to.to_string() });
         }
-        retried_with(&self.patience, size, || {
-            in_time(&self.patience, "copy", from, self.store.copy(from, to))
+        with_transfer_retries(&self.patience, size, || {
+            with_timeout(&self.patience, "copy", from, self.store.copy(from, to))
         })
         .await
     }
@@ -492,10 +502,12 @@ impl Repository {
     /// The first call probes the permission by deleting a key that never exists. This works because
     /// backends check permissions before they look up the key.
     pub(crate) async fn may_delete(&self, staging_key: &Path) -> bool {
-        let probe = self.deletes.get_or_try_init(|| async {
+        let probe = self.delete_permission.get_or_try_init(|| async {
             match self.delete(&layout::delete_probe(staging_key)).await {
                 Ok(_) => Ok(true),
-                Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => Ok(false),
+                Err(error) if error.store_fault().is_some_and(StoreFault::is_protected) => {
+                    Ok(false)
+                }
                 Err(error) => Err(error),
             }
         });
@@ -507,7 +519,7 @@ impl Repository {
     ///
     /// GCS and Azure keep deleted objects for a week unless soft delete is disabled. S3 keeps them
     /// as older versions in versioned buckets, which include all buckets with Object Lock.
-    pub(crate) async fn keeps_deleted(&self, key: &Path) -> bool {
+    pub(crate) async fn retains_deleted_objects(&self, key: &Path) -> bool {
         match self.location.kind() {
             StoreKind::S3(_) => {}
             StoreKind::Gcs(_) | StoreKind::Azure(_) => return true,

@@ -19,7 +19,7 @@ use etcdr_schemas::{ClusterId, SnapshotId, Zone};
 
 use crate::error::{Error, Result};
 use crate::holds::HoldState;
-use crate::newest::{self, Candidate, Taken};
+use crate::newest::{self, Candidate, SnapshotTime};
 
 /// A validated retention policy, with a known time zone and a nonzero size limit, if any.
 #[derive(Debug, Clone)]
@@ -117,11 +117,11 @@ pub fn decide(
     let mut clusters: BTreeMap<Option<ClusterId>, Vec<Candidate>> = BTreeMap::new();
     for candidate in &snapshots {
         match candidate.taken {
-            Taken::Ahead { .. } => {
+            SnapshotTime::Ahead { .. } => {
                 let detail = "dated in the future because a clock was wrong".to_owned();
                 add_reason(&mut reasons, candidate.id, PruneRule::Future, detail);
             }
-            Taken::At(_) | Taken::Unknown => {
+            SnapshotTime::At(_) | SnapshotTime::Unknown => {
                 clusters.entry(candidate.cluster_id).or_default().push(*candidate);
             }
         }
@@ -152,7 +152,7 @@ pub fn replaced(
     new: &SnapshotId,
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Verdict {
-    let (action, rule, detail) = match holds.get(&old.id).and_then(HoldState::holding) {
+    let (action, rule, detail) = match holds.get(&old.id).and_then(HoldState::hold_description) {
         Some(detail) => (PruneAction::Keep, PruneRule::Held, detail),
         None => {
             let detail =
@@ -204,7 +204,7 @@ fn apply_rules_to_cluster(
     let (dated, undated): (Vec<_>, Vec<_>) =
         cluster_snapshots.into_iter().partition(|snapshot| snapshot.taken.time().is_some());
     let healthy: Vec<_> =
-        dated.iter().copied().filter(|snapshot| snapshot.proof.is_sound()).collect();
+        dated.iter().copied().filter(|snapshot| snapshot.proof.is_healthy()).collect();
     for group in [&dated, &healthy, &undated] {
         apply_keep_rules(reasons, policy, group);
     }
@@ -234,7 +234,7 @@ fn protect_snapshots(
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> BTreeSet<SnapshotId> {
     for candidate in snapshots {
-        if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::holding) {
+        if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::hold_description) {
             add_reason(reasons, candidate.id, PruneRule::Held, detail);
         }
     }
@@ -332,7 +332,7 @@ fn select_over_size_limit(
 
     let mut snapshots = snapshots.to_vec();
     snapshots.sort_by_key(|candidate| {
-        let is_ahead = matches!(candidate.taken, Taken::Ahead { .. });
+        let is_ahead = matches!(candidate.taken, SnapshotTime::Ahead { .. });
         std::cmp::Reverse((is_ahead, retention_time(candidate), candidate.id))
     });
 

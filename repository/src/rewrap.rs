@@ -20,11 +20,13 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::bridge::{self, joined};
+use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result};
-use crate::image::opened::{StoredBytes, file_key, header_for, is_made_with, read_header};
-use crate::image::seal::{HashingWriter, Sealed};
-use crate::image::{Described, ProvenImage, StagedImage};
+use crate::image::opened::{
+    StoredBytes, build_header, decrypt_file_key, has_valid_mac, read_header,
+};
+use crate::image::seal::{HashingWriter, StoredChecksums};
+use crate::image::{ImageDescription, ProvenImage, StagedImage};
 use crate::keys::{Identities, Recipients};
 use crate::layout;
 use crate::repository::Repository;
@@ -57,12 +59,13 @@ impl Repository {
         (identities, recipients): (&Identities, &Recipients),
         progress: &dyn Progress,
     ) -> Result<ProvenImage> {
-        let (stored, _) = self.checked_bytes(old).await?;
+        let (stored, _) = self.open_verified_bytes(old).await?;
         let old_header = read_header(&stored, old).await?;
-        let key = file_key(&old_header, &old.key, require_encryption(old)?, identities).await?;
+        let key =
+            decrypt_file_key(&old_header, &old.key, require_encryption(old)?, identities).await?;
         let new_recipients = recipients.clone();
         let wrapping =
-            bridge::blocking(&Handle::current(), move || header_for(&new_recipients, &key));
+            bridge::spawn_blocking(&Handle::current(), move || build_header(&new_recipients, &key));
         let header = wrapping.join().await?;
 
         let key = layout::staging(cluster, id.time(), id.nonce());
@@ -70,12 +73,12 @@ impl Repository {
         let sealed = self.write_rewrapped(&key, input, progress).await?;
 
         let encryption = Encryption::Age { recipients: recipients.texts().to_vec() };
-        let staged = StagedImage(Described {
+        let staged = StagedImage(ImageDescription {
             cluster: cluster.clone(),
             key,
             codec: Codec { encryption: Some(encryption), ..old.codec.clone() },
             plain_size: old.plain_size,
-            sealed,
+            stored: sealed,
         });
 
         let stored = self.publish_image(staged, id).await?;
@@ -95,15 +98,16 @@ impl Repository {
         key: &Path,
         input: RewrapInput,
         progress: &dyn Progress,
-    ) -> Result<Sealed> {
+    ) -> Result<StoredChecksums> {
         let RewrapInput { header, mut old_header_len, stored } = input;
         let handle = Handle::current();
-        let (writer, parts) = upload::parts(PartSize::of(&self.location));
-        let upload = upload::run(self.store.clone(), key.clone(), parts, self.patience.clone());
+        let (writer, parts) = upload::part_channel(PartSize::for_location(&self.location));
+        let upload =
+            upload::upload_parts(self.store.clone(), key.clone(), parts, self.patience.clone());
         let uploading = handle.spawn(upload);
 
         let (sender, mut chunks) = mpsc::channel::<Option<Bytes>>(1);
-        let writing = bridge::blocking(&handle, move || {
+        let writing = bridge::spawn_blocking(&handle, move || {
             let mut sink = HashingWriter::new(writer, true);
             let io_error = |error| Error::from_io("the snapshot data", error);
             sink.write_all(&header).map_err(io_error)?;
@@ -135,7 +139,7 @@ impl Repository {
         let downloaded = download.await;
         drop(sender);
         let sealed = writing.join().await;
-        let uploaded = joined(uploading.await);
+        let uploaded = flatten_join_result(uploading.await);
 
         downloaded?;
         match (uploaded, sealed) {
@@ -157,14 +161,14 @@ impl Repository {
         identities: &Identities,
         progress: &dyn Progress,
     ) -> Result<bool> {
-        let (stored, old_pieces) = self.checked_bytes(old).await?;
+        let (stored, old_pieces) = self.open_verified_bytes(old).await?;
         let header = read_header(&stored, old).await?;
-        let key = file_key(&header, &old.key, require_encryption(old)?, identities).await?;
+        let key = decrypt_file_key(&header, &old.key, require_encryption(old)?, identities).await?;
 
         let comparison = async {
-            let (stored, new_pieces) = self.checked_bytes(new).await?;
+            let (stored, new_pieces) = self.open_verified_bytes(new).await?;
             let header = read_header(&stored, new).await?;
-            let is_match = old_pieces.same_payload(&new_pieces) && is_made_with(&header, &key);
+            let is_match = old_pieces.has_same_payload(&new_pieces) && has_valid_mac(&header, &key);
             let is_match = is_match
                 && (new.plain_size, new.plain_sha256) == (old.plain_size, old.plain_sha256);
             if is_match {

@@ -22,10 +22,10 @@ use tokio::runtime::Handle;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
-use crate::records::{Record as _, is_first};
+use crate::records::{Record as _, was_created};
 use crate::repository::Repository;
 use crate::sign::Subject;
-use crate::store::retry::{in_time, retried};
+use crate::store::retry::{with_retries, with_timeout};
 use crate::transfer::TransferError;
 use crate::{bridge, layout};
 use sealed::Preamble;
@@ -111,8 +111,8 @@ impl Repository {
         kind: SegmentKind,
     ) -> Result<Vec<ListedSegment>> {
         let prefix = layout::stream_segments(cluster, history, kind);
-        let listing = retried(&self.patience, || async {
-            let mut entries = self.under(&prefix);
+        let listing = with_retries(&self.patience, || async {
+            let mut entries = self.list_prefix(&prefix);
             let mut segments = Vec::new();
             while let Some(entry) = entries.next().await {
                 let entry = entry?;
@@ -143,7 +143,7 @@ impl Repository {
     /// Returns [`Error::Store`], or [`Error::RepositoryMissing`] if the repository's disk is no
     /// longer mounted.
     pub async fn write_segment(&self, segment: &SealedSegment) -> Result<bool> {
-        is_first(self.create(segment.key(), segment.bytes()).await)
+        was_created(self.create(segment.key(), segment.bytes()).await)
     }
 
     /// Reads the header that is stored under the key of `segment`. It differs from the header of
@@ -151,7 +151,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns the same errors as [`Repository::segment_head`].
-    pub async fn head_in_place_of(&self, segment: &SealedSegment) -> Result<SegmentHead> {
+    pub async fn stored_segment_head(&self, segment: &SealedSegment) -> Result<SegmentHead> {
         let SegmentHead { kind, first, .. } = *segment.head();
         let key = segment.key().clone();
         let size = MAX_HEAD_BYTES as u64;
@@ -172,9 +172,9 @@ impl Repository {
         }
 
         let range = 0..segment.size.min(MAX_HEAD_BYTES as u64);
-        let bytes = retried(&self.patience, || {
+        let bytes = with_retries(&self.patience, || {
             let read = self.store.get_range(&segment.key, range.clone());
-            in_time(&self.patience, "read", &segment.key, read)
+            with_timeout(&self.patience, "read", &segment.key, read)
         });
         self.verify_head(segment, &bytes.await?).await.map(|(head, _)| head)
     }
@@ -190,7 +190,7 @@ impl Repository {
         identities: &Identities,
     ) -> Result<(SegmentHead, Vec<Vec<u8>>)> {
         let (head, mut opened) = self.open_segment(segment, identities).await?;
-        let decompressing = bridge::blocking(&Handle::current(), move || {
+        let decompressing = bridge::spawn_blocking(&Handle::current(), move || {
             let mut blocks = Vec::new();
             let mut block = Vec::new();
             while opened.next_block(&mut block)? {
@@ -217,7 +217,7 @@ impl Repository {
         let identities = identities.clone();
         let key = segment.key.clone();
         let body_info = head.body.clone();
-        let decrypting = bridge::blocking(&Handle::current(), move || {
+        let decrypting = bridge::spawn_blocking(&Handle::current(), move || {
             OpenSegment::new(bytes.slice(body_offset..), &body_info, &identities, key)
         });
         Ok((head, decrypting.join().await?))
@@ -251,7 +251,7 @@ impl Repository {
 
         let written = async {
             self.check_segment_origin(segment, &head).await?;
-            if is_first(self.create(&segment.key, &bytes).await)? {
+            if was_created(self.create(&segment.key, &bytes).await)? {
                 return Ok(true);
             }
 
@@ -336,14 +336,14 @@ impl Repository {
         Ok((head, body_offset))
     }
 
-    /// Applies [`Repository::check_written_here`] to a segment.
+    /// Applies [`Repository::check_origin`] to a segment.
     async fn check_segment_origin(
         &self,
         segment: &ListedSegment,
         head: &SegmentHead,
     ) -> Result<()> {
         let origin_id = head.repository_id.as_deref();
-        self.check_written_here(&head.cluster, origin_id, &|| segment.key.to_string()).await
+        self.check_origin(&head.cluster, origin_id, &|| segment.key.to_string()).await
     }
 }
 
@@ -361,7 +361,7 @@ impl Repository {
     pub async fn histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
         let mut ids = self.recorded_histories(cluster).await?;
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
-            let listed = self.folder(Some(&layout::histories_of(cluster, kind))).await?;
+            let listed = self.list_directory(Some(&layout::segments_prefix(cluster, kind))).await?;
             let parse_id = |directory: &Path| directory.filename()?.parse::<HistoryId>().ok();
             ids.extend(listed.common_prefixes.iter().take(MAX_HISTORIES).filter_map(parse_id));
         }
@@ -410,7 +410,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
-    pub async fn mend_history(&self, record: &HistoryRecord) -> Result<()> {
+    pub async fn repair_history(&self, record: &HistoryRecord) -> Result<()> {
         self.put_record(&layout::history(&record.cluster, record.history), record).await?;
         self.sign_history(record).await
     }
@@ -450,7 +450,8 @@ impl Repository {
             return Err(Error::damaged(&key, "it belongs to another timeline"));
         }
 
-        match self.check_signed(&key, &Subject::history(self.id(), &record), &json).await {
+        match self.verify_object_signature(&key, &Subject::history(self.id(), &record), &json).await
+        {
             Err(Error::Damaged { .. }) => Ok((record, false)),
             verified => verified.map(|()| (record, true)),
         }

@@ -23,7 +23,7 @@ use crate::files;
 use crate::layout::ReportName;
 
 /// The maximum size of a key file or signature file, in bytes.
-pub(crate) const MAX_TEXT: u64 = 4096;
+pub(crate) const MAX_MINISIGN_FILE_BYTES: u64 = 4096;
 
 /// The base64 length of a signature with its algorithm and key ID (74 bytes).
 const SIGNATURE_BASE64_LEN: usize = 100;
@@ -133,7 +133,7 @@ impl SigningKey {
     /// # Errors
     /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
-        Self::parse(&files::read_text(path, MAX_TEXT)?, &path.display().to_string())
+        Self::parse(&files::read_text(path, MAX_MINISIGN_FILE_BYTES)?, &path.display().to_string())
     }
 
     /// Parses the contents of a secret key file. `origin` identifies the file in errors.
@@ -164,7 +164,7 @@ impl SigningKey {
     ///
     /// # Errors
     /// Returns [`Error::BadKey`] if the secret key is invalid.
-    pub(crate) fn public(&self) -> Result<PublicKey> {
+    pub(crate) fn public_key(&self) -> Result<PublicKey> {
         minisign::PublicKey::from_secret_key(&self.0)
             .map(PublicKey::from_single_key)
             .map_err(|error| bad_key("the signing key", error.to_string()))
@@ -235,7 +235,7 @@ impl PublicKey {
     /// # Errors
     /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
-        Self::parse(&files::read_text(path, MAX_TEXT)?, &path.display().to_string())
+        Self::parse(&files::read_text(path, MAX_MINISIGN_FILE_BYTES)?, &path.display().to_string())
     }
 
     /// Parses a public key file, or only its base64 line. `origin` identifies the key in errors.

@@ -28,17 +28,17 @@ use crate::error::{Error, Result};
 use http::{ChecksumFallbackStore, NotFoundResolver};
 use local::{FileModes, LocalStore};
 use location::{BucketPath, Location, StoreKind, StoreOptions};
-use retry::Patience;
-use unfinished::Uploads;
+use retry::RetryPolicy;
+use unfinished::IncompleteUploads;
 use url::Url;
 
 /// A storage backend whose object keys are relative to the repository's root.
 pub(crate) type Store = Arc<dyn ObjectStore>;
 
 /// An open storage backend, together with access to its incomplete uploads.
-pub(crate) struct Opened {
+pub(crate) struct OpenedStore {
     pub(crate) store: Store,
-    pub(crate) uploads: Uploads,
+    pub(crate) uploads: IncompleteUploads,
 }
 
 /// The maximum size of a CA certificate bundle.
@@ -52,11 +52,11 @@ const MAX_CA_BUNDLE_BYTES: u64 = 4 << 20;
 ///
 /// # Errors
 /// Returns the errors of [`connect`] and [`create_local_directory`].
-pub(crate) async fn reach(
+pub(crate) async fn open_store(
     location: &Location,
     options: &StoreOptions,
     create_directory: bool,
-) -> Result<Opened> {
+) -> Result<OpenedStore> {
     let open = move |location: &Location, options: &StoreOptions| {
         if create_directory {
             create_local_directory(location, options.group_readable)?;
@@ -67,12 +67,12 @@ pub(crate) async fn reach(
         return open(location, options);
     }
 
-    let policy = patience(options);
-    retry::retried(&policy, || async {
+    let policy = retry_policy(options);
+    retry::with_retries(&policy, || async {
         let owned_location = location.clone();
         let owned_options = options.clone();
         let task = tokio::task::spawn_blocking(move || open(&owned_location, &owned_options));
-        let joined = retry::in_time(&policy, "open", location, async { Ok(task.await) });
+        let joined = retry::with_timeout(&policy, "open", location, async { Ok(task.await) });
         joined.await?.map_err(|error| Error::Worker(error.to_string()))?
     })
     .await
@@ -82,7 +82,7 @@ pub(crate) async fn reach(
 ///
 /// # Errors
 /// Returns [`Error::BadVariable`] or [`Error::BadStoreSettings`] if the settings are invalid.
-fn connect(location: &Location, options: &StoreOptions) -> Result<Opened> {
+fn connect(location: &Location, options: &StoreOptions) -> Result<OpenedStore> {
     let variables = location::validate_variables(&options.variables)?;
     let options = StoreOptions { variables, ..options.clone() };
 
@@ -91,24 +91,24 @@ fn connect(location: &Location, options: &StoreOptions) -> Result<Opened> {
     opened.unwrap_or_else(|panic| Err(retry::panic_to_error(panic.as_ref())))
 }
 
-fn open_backend(location: &Location, options: &StoreOptions) -> Result<Opened> {
+fn open_backend(location: &Location, options: &StoreOptions) -> Result<OpenedStore> {
     let store = match location.kind() {
         StoreKind::File(path) => {
             let store = open_local(location, path, options.group_readable)?;
-            return Ok(Opened { store, uploads: Uploads::Local(path.clone()) });
+            return Ok(OpenedStore { store, uploads: IncompleteUploads::Local(path.clone()) });
         }
         StoreKind::S3(bucket) => return open_s3(location, bucket, options),
         StoreKind::Memory => Arc::new(InMemory::new()),
         StoreKind::Gcs(bucket) => gcs::open_gcs(location, bucket, options)?,
         StoreKind::Azure(bucket) => azure::open_azure(location, bucket, options)?,
     };
-    Ok(Opened { store, uploads: Uploads::Unlisted })
+    Ok(OpenedStore { store, uploads: IncompleteUploads::Unsupported })
 }
 
 /// Returns the retry policy that `options` configures.
-pub(crate) fn patience(options: &StoreOptions) -> Patience {
+pub(crate) fn retry_policy(options: &StoreOptions) -> RetryPolicy {
     let duration = if options.retries == 0 { Duration::ZERO } else { options.retry_for };
-    Patience::new(options.retry_pause, duration)
+    RetryPolicy::new(options.retry_pause, duration)
         .with_timeout_and_watch(options.request_timeout, options.watch.clone())
 }
 
@@ -191,7 +191,11 @@ fn with_prefix<S: ObjectStore>(store: S, bucket: &BucketPath) -> Store {
 ///
 /// Requests are path-style by default, which works with every S3-compatible endpoint and needs no
 /// wildcard certificate. `AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true` selects virtual-hosted style.
-fn open_s3(location: &Location, bucket: &BucketPath, options: &StoreOptions) -> Result<Opened> {
+fn open_s3(
+    location: &Location,
+    bucket: &BucketPath,
+    options: &StoreOptions,
+) -> Result<OpenedStore> {
     // Bulk deletes need a checksum that some backends reject, and other backends do not implement
     // bulk deletes at all.
     let mut builder = AmazonS3Builder::new()
@@ -231,10 +235,10 @@ fn open_s3(location: &Location, bucket: &BucketPath, options: &StoreOptions) -> 
 
     let prefix = Path::from(bucket.prefix.as_str());
     let uploads = unfinished::S3Uploads { store: store.clone(), http, prefix };
-    let uploads = Uploads::S3(Arc::new(uploads));
+    let uploads = IncompleteUploads::S3(Arc::new(uploads));
 
     if has_checksum_setting {
-        return Ok(Opened {
+        return Ok(OpenedStore {
             store: with_prefix(NotFoundResolver::new(store, &bucket.name), bucket),
             uploads,
         });
@@ -244,7 +248,7 @@ fn open_s3(location: &Location, bucket: &BucketPath, options: &StoreOptions) -> 
         builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(to_error)?;
     let store =
         NotFoundResolver::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
-    Ok(Opened { store: with_prefix(store, bucket), uploads })
+    Ok(OpenedStore { store: with_prefix(store, bucket), uploads })
 }
 
 /// Prepends the bucket name to the host of `endpoint`, as the provider's own tools do for
@@ -323,7 +327,7 @@ fn build_connector(
     metadata_skip_reason: http::MetadataSkipReason,
 ) -> http::Connector {
     let transfer = options.request_timeout;
-    let retry_policy = patience(options);
+    let retry_policy = retry_policy(options);
     let response = options.answer_timeout.min(transfer);
     http::Connector::new(
         http::Timeouts { response, transfer, retry_policy },

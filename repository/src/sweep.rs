@@ -23,21 +23,25 @@ use crate::inventory::{
 };
 use crate::layout;
 use crate::repository::Repository;
-use crate::store::retry::retried;
-use crate::store::unfinished::Upload;
+use crate::store::retry::with_retries;
+use crate::store::unfinished::IncompleteUpload;
 use objects::classify_deletion;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Swept;
 
 mod objects;
 
 /// The number of concurrent delete requests.
 const DELETE_CONCURRENCY: usize = 8;
 
-/// The maximum number of objects that [`Swept::objects`] lists individually.
+/// The maximum number of objects that [`SweepSummary::objects`] lists individually.
 pub const MAX_LISTED: usize = 1_000;
 
 /// The result of a garbage collection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Swept {
+pub struct SweepSummary {
     /// The first [`MAX_LISTED`] objects that were deleted, would be deleted in a dry run, or could
     /// not be deleted.
     pub objects: Vec<SweptObject>,
@@ -55,10 +59,10 @@ pub struct Swept {
     pub unusable: Vec<Unusable>,
 }
 
-impl Swept {
+impl SweepSummary {
     /// Merges this result with the result of a later garbage collection.
     #[must_use]
-    pub fn and(mut self, later: Self) -> Self {
+    pub fn merge(mut self, later: Self) -> Self {
         let remaining = MAX_LISTED.saturating_sub(self.objects.len());
         self.objects.extend(later.objects.into_iter().take(remaining));
         self.unusable.extend(later.unusable);
@@ -119,15 +123,15 @@ impl Repository {
         cluster: &ClusterName,
         inventory: &Inventory,
         options: SweepOptions,
-    ) -> Result<Swept> {
+    ) -> Result<SweepSummary> {
         let fresh = if options.dry_run {
             inventory.clone()
         } else {
             inventory.read_again(self, cluster).await?
         };
-        let mut swept = Swept {
+        let mut swept = SweepSummary {
             unusable: fresh.unusable.iter().skip(inventory.unusable.len()).cloned().collect(),
-            ..Swept::default()
+            ..SweepSummary::default()
         };
 
         let grace = options.grace();
@@ -163,7 +167,7 @@ impl Repository {
         cluster: &ClusterName,
         items: Vec<SweepItem>,
         options: SweepOptions,
-        swept: &mut Swept,
+        swept: &mut SweepSummary,
     ) -> Result<Vec<Path>> {
         let mut kept = Vec::new();
         let mut erased = stream::iter(items)
@@ -200,7 +204,7 @@ impl Repository {
         item: &SweepItem,
     ) -> Result<PruneOutcome> {
         let snapshot_id = match item.kind {
-            SweptKind::Image => layout::image_of(item.key.as_ref()),
+            SweptKind::Image => layout::parse_image_id(item.key.as_ref()),
             SweptKind::Pieces => layout::parse_pieces(cluster, &item.key),
             SweptKind::Files => layout::parse_host_files(cluster, &item.key),
             SweptKind::Signature => layout::parse_signature(cluster, &item.key),
@@ -208,7 +212,7 @@ impl Repository {
         };
         match snapshot_id {
             Some(id) if self.has_manifest(cluster, &id).await? => Ok(PruneOutcome::Held),
-            _ if item.kind == SweptKind::Image => self.erase_surely(&item.key).await,
+            _ if item.kind == SweptKind::Image => self.erase_and_verify(&item.key).await,
             _ => self.erase(&item.key).await,
         }
     }
@@ -244,7 +248,7 @@ fn plan_orphans(
     deletions: &Deletions,
     grace: Grace,
 ) -> OrphanPlan {
-    let orphans = inventory.orphans_given(deletions, grace);
+    let orphans = inventory.orphans_with_deletions(deletions, grace);
     let mut plan = OrphanPlan::default();
     let add_to_totals = |totals: &mut (u64, u64), size: u64| {
         *totals = (totals.0.saturating_add(1), totals.1.saturating_add(size));
@@ -345,7 +349,7 @@ impl Repository {
         grace: Grace,
     ) -> Result<Vec<SweepItem>> {
         let (expired, latest_runs) =
-            retried(&self.patience, || self.list_claims(cluster, objects, grace)).await?;
+            with_retries(&self.patience, || self.list_claims(cluster, objects, grace)).await?;
 
         let is_latest_run = |item: &SweepItem| {
             layout::parse_claim(cluster, &item.key).is_none_or(|(schedule, tick)| {
@@ -364,7 +368,7 @@ impl Repository {
         grace: Grace,
     ) -> Result<(Vec<SweepItem>, BTreeMap<String, DateTime<Utc>>)> {
         let prefix = layout::all_claims(cluster);
-        let mut entries = self.under(&prefix);
+        let mut entries = self.list_prefix(&prefix);
 
         let mut expired = Vec::new();
         let mut latest_runs = BTreeMap::new();
@@ -404,10 +408,10 @@ impl Repository {
         cluster: &ClusterName,
         objects: &ClusterObjects,
         options: SweepOptions,
-        swept: &mut Swept,
+        swept: &mut SweepSummary,
     ) -> Result<()> {
         let grace = options.grace();
-        let listed = retried(&self.patience, || self.uploads.list(cluster)).await;
+        let listed = with_retries(&self.patience, || self.uploads.list(cluster)).await;
         let uploads = match listed {
             Err(error) if is_listing_unavailable(&error) => {
                 tracing::warn!(
@@ -420,7 +424,8 @@ impl Repository {
             uploads => uploads?,
         };
 
-        for upload in uploads.into_iter().filter(|upload| grace.passed(objects, upload.at)) {
+        for upload in uploads.into_iter().filter(|upload| grace.passed(objects, upload.started_at))
+        {
             let outcome =
                 if options.dry_run { None } else { Some(self.abort_upload(&upload).await?) };
             swept.record(SweptObject {
@@ -433,8 +438,8 @@ impl Repository {
         Ok(())
     }
 
-    async fn abort_upload(&self, upload: &Upload) -> Result<PruneOutcome> {
-        classify_deletion(retried(&self.patience, || self.uploads.abort(upload)).await)
+    async fn abort_upload(&self, upload: &IncompleteUpload) -> Result<PruneOutcome> {
+        classify_deletion(with_retries(&self.patience, || self.uploads.abort(upload)).await)
     }
 }
 

@@ -11,23 +11,23 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use etcdr_schemas::manifest::{FilesArchive, Manifest};
-use etcdr_schemas::{ClusterName, Hidden, Progress, RunningSha256, Sha256Digest, SnapshotId};
+use etcdr_schemas::{ClusterName, NoProgress, Progress, RunningSha256, Sha256Digest, SnapshotId};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::bridge::{self, joined};
+use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
 use crate::repository::Repository;
-use crate::sign::MAX_TEXT;
+use crate::sign::MAX_MINISIGN_FILE_BYTES;
 use crate::store::upload::{self, PartSize, Sink as _};
 
 /// A snapshot in the source repository, with the exact manifest and signature bytes to copy.
 #[derive(Debug, Clone)]
-pub struct Original {
+pub struct SourceSnapshot {
     /// The verified manifest.
     pub manifest: Manifest,
     bytes: Bytes,
@@ -47,7 +47,7 @@ pub enum TransferError {
 
 /// A callback that is awaited before each chunk is copied, so that copies yield to more urgent
 /// work.
-pub type Turn = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
+pub type TransferThrottle = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The key, size and checksum of an object that a manifest references.
 struct ReferencedObject {
@@ -56,7 +56,7 @@ struct ReferencedObject {
     sha256: Sha256Digest,
 }
 
-impl Original {
+impl SourceSnapshot {
     /// Returns the snapshot data and, if the manifest references one, the chunk checksum list.
     fn objects(&self) -> Result<Vec<ReferencedObject>> {
         let Manifest { cluster, image, .. } = &self.manifest;
@@ -83,7 +83,7 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::manifest`], so an untrusted snapshot is never
     /// copied.
-    pub async fn original(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<Original> {
+    pub async fn original(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<SourceSnapshot> {
         let loaded = self.manifest(cluster, id).await?;
         let bytes = self.manifest_bytes(cluster, id).await?;
         if Sha256Digest::of(&bytes) != loaded.sha256 {
@@ -91,14 +91,15 @@ impl Repository {
             return Err(Error::damaged(key, "it changed while it was being read"));
         }
 
-        let signature = match self.read_small(&layout::signature(cluster, id), MAX_TEXT).await {
-            Ok(signature) => Some(signature),
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
-            // The object is too large to be a valid signature.
-            Err(Error::Damaged { .. }) => None,
-            Err(error) => return Err(error),
-        };
-        Ok(Original { manifest: loaded.manifest, bytes, signature })
+        let signature =
+            match self.read_small(&layout::signature(cluster, id), MAX_MINISIGN_FILE_BYTES).await {
+                Ok(signature) => Some(signature),
+                Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
+                // The object is too large to be a valid signature.
+                Err(Error::Damaged { .. }) => None,
+                Err(error) => return Err(error),
+            };
+        Ok(SourceSnapshot { manifest: loaded.manifest, bytes, signature })
     }
 
     /// Copies a snapshot from `source` into this repository, and returns the number of bytes
@@ -113,8 +114,8 @@ impl Repository {
     pub async fn receive(
         &self,
         source: &Repository,
-        original: &Original,
-        wait_for_turn: &Turn,
+        original: &SourceSnapshot,
+        wait_for_turn: &TransferThrottle,
         progress: &dyn Progress,
     ) -> Result<u64, TransferError> {
         let mut objects = original.objects().map_err(TransferError::Source)?;
@@ -151,7 +152,7 @@ impl Repository {
         if self.head(key).await?.is_none_or(|metadata| metadata.size != *size) {
             return Ok(false);
         }
-        match self.verify_checksum(key, *size, *sha256, &Hidden).await {
+        match self.verify_checksum(key, *size, *sha256, &NoProgress).await {
             Ok(()) => Ok(true),
             Err(error) if error.store_fault().is_some() => Err(error),
             // The contents differ, so the object must be written again.
@@ -167,13 +168,13 @@ impl Repository {
         expected: Sha256Digest,
         progress: &dyn Progress,
     ) -> Result<()> {
-        let object = self.object(key.clone(), size).await?;
+        let object = self.open_object(key.clone(), size).await?;
         let stream = object.stream(&Handle::current()).inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
         });
 
-        let (_, actual) = bridge::digest(stream).await?;
+        let (_, actual) = bridge::hash_stream(stream).await?;
         if actual == expected {
             return Ok(());
         }
@@ -191,20 +192,21 @@ impl Repository {
         &self,
         source: &Repository,
         object: &ReferencedObject,
-        wait_for_turn: &Turn,
+        wait_for_turn: &TransferThrottle,
         progress: &dyn Progress,
     ) -> Result<(), TransferError> {
         let ReferencedObject { ref key, size, sha256 } = *object;
         let source_object =
-            source.object(key.clone(), size).await.map_err(TransferError::Source)?;
+            source.open_object(key.clone(), size).await.map_err(TransferError::Source)?;
 
         let handle = Handle::current();
-        let (mut writer, parts) = upload::parts(PartSize::of(&self.location));
-        let upload = upload::run(self.store.clone(), key.clone(), parts, self.patience.clone());
+        let (mut writer, parts) = upload::part_channel(PartSize::for_location(&self.location));
+        let upload =
+            upload::upload_parts(self.store.clone(), key.clone(), parts, self.patience.clone());
         let uploading = handle.spawn(upload);
 
         let (sender, mut chunks) = mpsc::channel::<Bytes>(1);
-        let writing = bridge::blocking(&handle, move || {
+        let writing = bridge::spawn_blocking(&handle, move || {
             let mut hasher = RunningSha256::new();
             while let Some(chunk) = chunks.blocking_recv() {
                 hasher.update(&chunk);
@@ -232,7 +234,7 @@ impl Repository {
         let downloaded = download.await;
         drop(sender);
         let written = writing.join().await;
-        let uploaded = joined(uploading.await);
+        let uploaded = flatten_join_result(uploading.await);
 
         downloaded.map_err(TransferError::Source)?;
         match (written, uploaded) {
@@ -247,7 +249,7 @@ impl Repository {
             }
             (_, Err(error)) | (Err(error), _) => Err(TransferError::Target(error)),
             (Ok(_), Ok(())) => {
-                let read_back = self.verify_checksum(key, size, sha256, &Hidden).await;
+                let read_back = self.verify_checksum(key, size, sha256, &NoProgress).await;
                 if read_back.as_ref().is_err_and(|error| error.store_fault().is_none()) {
                     // The stored object is corrupt. It is unreferenced, so ignore a failure to
                     // delete it.
@@ -259,18 +261,22 @@ impl Repository {
     }
 
     /// Checks that the copy will pass this repository's signature and origin checks.
-    async fn check_copy_is_trusted(&self, original: &Original) -> Result<()> {
-        let Original { manifest, bytes, signature } = original;
+    async fn check_copy_is_trusted(&self, original: &SourceSnapshot) -> Result<()> {
+        let SourceSnapshot { manifest, bytes, signature } = original;
         if let Some(key) = &self.public_key {
             let signature = signature.as_ref().ok_or(Error::Unsigned { id: manifest.id })?;
             key.verify_manifest(&manifest.id, bytes, signature)?;
         }
-        self.check_home(&manifest.cluster, &manifest.id, manifest).await
+        self.check_manifest_origin(&manifest.cluster, &manifest.id, manifest).await
     }
 
     /// Commits the copy by writing its signature and manifest.
-    async fn commit_copy(&self, original: &Original, objects: &[ReferencedObject]) -> Result<()> {
-        let Original { manifest, bytes, signature } = original;
+    async fn commit_copy(
+        &self,
+        original: &SourceSnapshot,
+        objects: &[ReferencedObject],
+    ) -> Result<()> {
+        let SourceSnapshot { manifest, bytes, signature } = original;
         let (cluster, id) = (&manifest.cluster, &manifest.id);
         if let Some(signature) = signature {
             let key = layout::signature(cluster, id);
@@ -288,14 +294,14 @@ impl Repository {
             .as_ref()
             .is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))
         {
-            self.remove(&manifest_key).await?;
+            self.delete_and_verify(&manifest_key).await?;
         }
         created?;
 
         // Garbage collection may have just deleted data that an earlier copy left behind.
         for ReferencedObject { key, size, .. } in objects {
             if self.head(key).await?.is_none_or(|metadata| metadata.size != *size) {
-                self.remove(&manifest_key).await?;
+                self.delete_and_verify(&manifest_key).await?;
                 return Err(Error::ImageMissing { key: key.to_string() });
             }
         }

@@ -14,7 +14,7 @@ use std::io::{self, BufReader, Chain, Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use etcdr_schemas::diagnose::uncarry;
+use etcdr_schemas::diagnose::take_wrapped_error;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use zip::result::ZipError;
 
@@ -35,6 +35,10 @@ mod tar_listing;
 
 pub use folder::{Folder, FolderListing, ListedFile};
 pub use peek::{Content, Head};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::ends_early;
 
 /// The maximum number of layers that are unwrapped. `snapshot.db.zst.age` inside a tar.gz has four.
 const MAX_LAYERS: usize = 5;
@@ -118,7 +122,7 @@ pub fn open_with(path: &Path, identities: &Identities) -> Result<PlainChunks> {
 /// comes from a decoder, which means that the file is truncated or corrupt.
 fn read_error(path: &Path, error: io::Error) -> Error {
     let path = path.display().to_string();
-    match uncarry(error) {
+    match take_wrapped_error(error) {
         Ok(error) => error,
         Err(source) if source.raw_os_error().is_some() => Error::File { path, source },
         Err(source) if is_budget_exceeded(&source) => {
@@ -135,7 +139,7 @@ fn read_error(path: &Path, error: io::Error) -> Error {
 
 /// Returns `true` if `error` reports a truncated compressed file or archive.
 #[must_use]
-pub fn ends_early(error: &Error) -> bool {
+pub fn is_truncated(error: &Error) -> bool {
     matches!(error, Error::Damaged { truncated: true, .. } | Error::Archive { truncated: true, .. })
 }
 

@@ -26,7 +26,7 @@ use bounded::nothing_to_fix;
 use etcdr_repository::{Identities, Recipients, SealOptions};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
-use support::{Keys, init, noise, save, text};
+use support::{AgeKeys, compressible_bytes, incompressible_bytes, init_test_repository, save};
 
 targets! {
     archive: archive::fix, 2000;
@@ -39,8 +39,8 @@ targets! {
 /// Saves `data` and returns a fuzz input made of the manifest's image fields and the stored object.
 async fn build_image_input(data: &[u8], recipients: Option<Recipients>) -> Vec<u8> {
     let store = Arc::new(InMemory::new());
-    let keys = Keys::new();
-    let repository = init(store.clone(), &keys).await;
+    let keys = AgeKeys::new();
+    let repository = init_test_repository(store.clone(), &keys).await;
     let options = SealOptions { level: 1, workers: 1, ..SealOptions::new(recipients) };
     let image = save(&repository, 1, data, options, None).await.unwrap().image;
 
@@ -61,9 +61,9 @@ fn every_image_in_the_corpus_is_readable() {
         std::fs::create_dir_all(&dir).unwrap();
         let recipient = Recipients::parse(&[image::RECIPIENT]).unwrap();
         for (name, data, recipients) in [
-            ("plain-text", text(3000), None),
-            ("plain-noise", noise(2000, 1), None),
-            ("sealed-text", text(3000), Some(recipient)),
+            ("plain-text", compressible_bytes(3000), None),
+            ("plain-noise", incompressible_bytes(2000, 1), None),
+            ("sealed-text", compressible_bytes(3000), Some(recipient)),
         ] {
             let input = runtime.block_on(build_image_input(&data, recipients));
             std::fs::write(dir.join(name), input).unwrap();

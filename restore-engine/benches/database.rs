@@ -19,7 +19,7 @@ use etcdr_restore_engine::scan::{View, hash_kv, key_space};
 use etcdr_restore_engine::semantic::examine;
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_restore_engine::{Result, status};
-use etcdr_schemas::{Hidden, Revision, RunningSha256};
+use etcdr_schemas::{NoProgress, Revision, RunningSha256};
 
 const DEFAULT_RECORD_COUNT: i64 = 1_000_000;
 const MAX_VALUE_BYTES: usize = 900;
@@ -44,13 +44,13 @@ fn main() -> Result<()> {
             db.scan(&key_bucket, &mut |_, _| Ok(ControlFlow::Continue(()))).map(|()| 0)
         })?;
         measure("check", db.size(), || {
-            structure::check(&db, &Hidden).map(|findings| findings.len() as u64)
+            structure::check(&db, &NoProgress).map(|findings| findings.len() as u64)
         })?;
         measure("check on 2", db.size(), || {
-            structure::check_on(&db, 2, &Hidden).map(|findings| findings.len() as u64)
+            structure::check_on(&db, 2, &NoProgress).map(|findings| findings.len() as u64)
         })?;
         measure("examine", db.size(), || {
-            let examined = examine(LocalFile::open(&path)?, None, 2, &Hidden)?;
+            let examined = examine(LocalFile::open(&path)?, None, 2, &NoProgress)?;
             Ok(examined.semantic.map_or(0, |semantic| semantic.findings.len() as u64))
         })?;
         measure("status", db.size(), || status(&db).map(|status| u64::from(status.hash)))?;

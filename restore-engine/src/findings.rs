@@ -7,8 +7,8 @@ use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
 
 /// The advice for findings in which the snapshot data itself is corrupt.
-pub(crate) const USE_ANOTHER: &str = "Do not restore this snapshot. Restore a different snapshot \
-    instead, and take a new snapshot now.";
+pub(crate) const CORRUPT_SNAPSHOT_ADVICE: &str = "Do not restore this snapshot. \
+    Restore a different snapshot instead, and take a new snapshot now.";
 const RESTORE_AGAIN_ADVICE: &str = "Do not start etcd on this data directory. If the cluster has \
     quorum, replace this member. Otherwise, restore into a new directory.";
 const NO_ACTION_ADVICE: &str = "No action is needed.";
@@ -32,21 +32,21 @@ pub(crate) use kinds;
 
 kinds! {
     /// etcd's checksum at the end of the snapshot does not match the data.
-    DIGEST = "snapshot.digest", Damage, USE_ANOTHER;
+    DIGEST = "snapshot.digest", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The file has no trailing checksum and is not a complete raw database.
-    DIGEST_MISSING = "snapshot.digest.missing", Damage, USE_ANOTHER;
+    DIGEST_MISSING = "snapshot.digest.missing", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The file is a raw database, so it has no checksum to verify.
     DIGEST_NONE = "snapshot.digest.none", Notice,
         "Use `etcdr snapshot save` to take snapshots that include a checksum.",
         [(Subcommand::SnapshotSave, &[])];
     /// The file is truncated or too long.
-    LENGTH = "snapshot.length", Damage, USE_ANOTHER;
+    LENGTH = "snapshot.length", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The size or checksum of the snapshot data does not match the manifest.
-    MANIFEST = "snapshot.manifest", Damage, USE_ANOTHER;
+    MANIFEST = "snapshot.manifest", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The database is missing, or lacks data that every etcd database has.
-    RECORDS = "etcd.records", Damage, USE_ANOTHER;
+    RECORDS = "etcd.records", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A database record cannot be decoded.
-    ROW = "etcd.row", Damage, USE_ANOTHER;
+    ROW = "etcd.row", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// Further findings were omitted from the report.
     MORE = "bolt.findings.more", Notice, NO_ACTION_ADVICE;
     /// The WAL belongs to a member that the database does not list.
@@ -76,7 +76,7 @@ kinds! {
     /// The database is ahead of the last entry in the WAL.
     INDEX_AHEAD = "db.index.ahead", Damage, RESTORE_AGAIN_ADVICE;
     /// Part of the file cannot be read from storage.
-    UNREADABLE = "medium.unreadable", Damage, USE_ANOTHER;
+    UNREADABLE = "medium.unreadable", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A WAL record is corrupt.
     WAL_DAMAGED = "wal.damaged", Damage,
         "Do not start etcd on this data directory. If the cluster has quorum, replace this \

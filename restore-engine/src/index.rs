@@ -110,7 +110,7 @@ impl<'a> IndexSearch<'a> {
                 .iter()
                 .filter(|(hash, _)| hash == name_hash)
                 .map(|(_, name)| [prefix, name].concat())
-                .filter(|key| self.selector.fits(key));
+                .filter(|key| self.selector.matches(key));
             for key in matching_keys {
                 let rows = self.candidates.entry(key).or_default();
                 rows.insert(RowKey {

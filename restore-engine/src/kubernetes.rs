@@ -26,11 +26,15 @@ pub(crate) use checklist::{ChecklistFacts, checklist};
 pub use compare::{PLAIN_KEYS, compare};
 pub use key_rules::{PREFIXES, is_internal};
 pub(crate) use key_rules::{is_registration, registration_prefixes};
-pub use kinds::{DEFINITIONS, ObjectKind};
+pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
 pub use manifest::to_manifest;
 pub use metadata::Metadata;
 pub use selector::{AmbiguousKind, ObjectName, Selector};
 pub use value::{Encoding, encoding, has_service};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::DEFINITIONS;
 
 /// The Kubernetes object that an etcd key identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,12 +54,12 @@ impl<'a> ObjectKey<'a> {
     /// identify an object.
     #[must_use]
     pub fn parse(key: &'a [u8]) -> Option<Self> {
-        PREFIXES.iter().find_map(|prefix| Self::below(prefix, key))
+        PREFIXES.iter().find_map(|prefix| Self::parse_with_prefix(prefix, key))
     }
 
     /// Parses a key that starts with `prefix`, which must end with `/`.
     #[must_use]
-    pub fn below(prefix: &str, key: &'a [u8]) -> Option<Self> {
+    pub fn parse_with_prefix(prefix: &str, key: &'a [u8]) -> Option<Self> {
         let path = std::str::from_utf8(key.strip_prefix(prefix.as_bytes())?).ok()?;
         let (first, rest) = path.split_once('/')?;
         let (group, resource, rest) = match first {
@@ -123,7 +127,7 @@ const MIN_REAL_TO_SPURIOUS_RATIO: u64 = 100;
 /// A key name ends with a colon, but may also contain colons. If the ciphertext length does not
 /// show which colon ends the name, about one value in 700 appears to have a longer name, a
 /// different one each time. A key that is really in use has far more values.
-pub(crate) fn without_chance(keys: Vec<EncryptionKey>) -> Vec<EncryptionKey> {
+pub(crate) fn merge_spurious_key_names(keys: Vec<EncryptionKey>) -> Vec<EncryptionKey> {
     let mut merged: Vec<EncryptionKey> = Vec::new();
     let mut keys = keys;
     keys.sort_by(|a, b| {
@@ -209,7 +213,7 @@ mod tests {
             assert_eq!(ObjectKey::parse(key.as_bytes()), None, "{key}");
         }
         assert_eq!(ObjectKey::parse(b"/registry/pods/a/\xff"), None);
-        let custom = ObjectKey::below("/k8s/", b"/k8s/pods/a/b").unwrap();
+        let custom = ObjectKey::parse_with_prefix("/k8s/", b"/k8s/pods/a/b").unwrap();
         assert_eq!((custom.resource, custom.namespace), ("pods", Some("a")));
     }
 
@@ -238,7 +242,7 @@ mod tests {
             (vec![key("a", 1000), key("ab", 1)], vec![key("a", 1000), key("ab", 1)]),
         ];
         for (input, expected) in cases {
-            assert_eq!(without_chance(input), expected);
+            assert_eq!(merge_spurious_key_names(input), expected);
         }
     }
 }

@@ -81,6 +81,7 @@
 //! # }
 //! ```
 
+mod deprecated;
 pub mod error;
 pub mod findings;
 

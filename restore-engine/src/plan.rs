@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 use crate::format::membership::{InitialCluster, NewCluster, PeerUrl};
 use crate::kubernetes;
-use crate::stream::{Checked, Expected, Form, Source};
+use crate::stream::{ExpectedChecksum, FileFormat, HashVerifier, RestoreSource};
 
 pub(crate) mod commands;
 mod selection;
@@ -55,7 +55,7 @@ pub struct Target {
 #[derive(Debug, Clone)]
 pub struct RestoreRequest {
     /// The snapshot or database to restore.
-    pub source: Source,
+    pub source: RestoreSource,
     /// The restore options.
     pub options: RestoreOptions,
 }
@@ -125,7 +125,7 @@ impl RestoreOptions {
 pub struct Plan {
     /// The description of the plan, for text output and `--output json`.
     pub report: RestorePlan,
-    pub(crate) source: Source,
+    pub(crate) source: RestoreSource,
     pub(crate) cluster: NewCluster,
     pub(crate) targets: Vec<Target>,
     pub(crate) target_version: TargetVersion,
@@ -147,7 +147,7 @@ impl Plan {
     /// source already applied the same selection.
     pub(crate) fn pending_rebuild(&self) -> Option<&PlannedRebuild> {
         let source_history = match self.source.expected {
-            Some(Expected { checked: Checked::ByWriter(history), .. }) => history,
+            Some(ExpectedChecksum { checked: HashVerifier::ByWriter(history), .. }) => history,
             _ => History::All,
         };
         let source_selection = Selection { history: source_history, ..Selection::default() };
@@ -330,7 +330,11 @@ fn planned_members(cluster: &NewCluster, targets: &[Target]) -> Vec<PlannedMembe
 }
 
 /// Returns a sentence for each step of the restore, in execution order.
-fn describe_steps(report: &RestorePlan, source: &Source, options: &RestoreOptions) -> Vec<String> {
+fn describe_steps(
+    report: &RestorePlan,
+    source: &RestoreSource,
+    options: &RestoreOptions,
+) -> Vec<String> {
     let data_dirs: Vec<_> =
         report.members.iter().filter_map(|member| member.data_dir.as_deref()).collect();
     let mut steps = vec![
@@ -420,28 +424,28 @@ fn request_notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) ->
 
 // The text that a plan shows about its source.
 
-impl Source {
+impl RestoreSource {
     /// Returns a phrase that names what the restore verifies the source against.
     const fn verification_method(&self) -> &'static str {
         match (self.expected, self.form) {
-            (Some(Expected { checked: Checked::Here, .. }), _) => {
+            (Some(ExpectedChecksum { checked: HashVerifier::Here, .. }), _) => {
                 "the checksums from the snapshot manifest and from etcd"
             }
-            (Some(Expected { checked: Checked::ByReader, .. }), _) => {
+            (Some(ExpectedChecksum { checked: HashVerifier::ByReader, .. }), _) => {
                 "the checksum from the snapshot manifest"
             }
-            (Some(Expected { checked: Checked::ByWriter(_), .. }), _) => {
+            (Some(ExpectedChecksum { checked: HashVerifier::ByWriter(_), .. }), _) => {
                 "the checksums of the archived changes"
             }
-            (None, Form::Snapshot) => "etcd's embedded checksum",
-            (None, Form::RawDatabase) => "its size",
+            (None, FileFormat::Snapshot) => "etcd's embedded checksum",
+            (None, FileFormat::RawDatabase) => "its size",
         }
     }
 
     /// Returns notes on an empty source and on checksums that cannot or will not be verified.
     fn notes(&self, skip_hash_check: bool) -> Vec<Notice> {
         let mut notes = Vec::from_iter(self.facts.empty_note());
-        if self.form == Form::RawDatabase && self.expected.is_none() {
+        if self.form == FileFormat::RawDatabase && self.expected.is_none() {
             notes.push(NoticeKind::RestoreRawDatabase.with(
                 "The source is a raw database file with no checksum, so only its structure is \
                  verified. A file copied from a running member may be inconsistent.",
@@ -656,9 +660,9 @@ mod tests {
 
     use super::*;
     use crate::format::facts::{ImageFacts, Membership};
-    use crate::stream::Form;
+    use crate::stream::FileFormat;
 
-    fn test_source() -> Source {
+    fn test_source() -> RestoreSource {
         let facts = ImageFacts {
             page_size: 4096,
             db_size: 20480,
@@ -672,10 +676,10 @@ mod tests {
             storage_version: None,
             membership: Membership::default(),
         };
-        Source {
+        RestoreSource {
             label: "test".into(),
             facts,
-            form: Form::Snapshot,
+            form: FileFormat::Snapshot,
             sha256: Sha256Digest::of(b"database"),
             alarms: Vec::new(),
             members: Vec::new(),
@@ -866,7 +870,7 @@ mod tests {
         let mut request = request("a=http://a:1", vec![target("a", "/x")]);
         request.options.bump = Bump::None;
         request.options.token = ETCD_DEFAULT_TOKEN.into();
-        request.source.form = Form::RawDatabase;
+        request.source.form = FileFormat::RawDatabase;
         request.source.alarms = vec!["CORRUPT".into(), "NOSPACE".into()];
 
         let report = plan(request).unwrap().report;

@@ -16,13 +16,17 @@ use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
 use crate::format::mvcc::{RowKey, TakeRow};
-use crate::scan::hash::{Newest, PassingHash};
-use crate::scan::keys::Marks;
+use crate::scan::hash::{NewestRows, StreamingHashKv};
+use crate::scan::keys::MarkLimits;
 
 mod leases;
 
 use leases::LeaseUsage;
 pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Moment, Replayed};
 
 /// The records of a small bucket, as a map from key to value.
 pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -55,7 +59,7 @@ pub trait RowSource {
 
 /// The point in time that a replay rebuilds.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment {
+pub struct ReplayTarget {
     /// The target revision. Later records are omitted.
     pub at: Revision,
     /// A compact revision above the snapshot's, if any. This is the cluster's compact revision at
@@ -73,10 +77,10 @@ pub struct Moment {
 
 /// The result of a replay.
 #[derive(Debug)]
-pub struct Replayed<W> {
+pub struct ReplayOutput<W> {
     /// The output that the database was written to.
     pub out: W,
-    /// The HashKV, if [`Moment::hashed`] requested it.
+    /// The HashKV, if [`ReplayTarget::hashed`] requested it.
     pub hash: Option<u32>,
     /// The guessed TTLs of leases that have keys at the target revision but no recorded TTL.
     pub guessed_ttls: Vec<GuessedTtl>,
@@ -91,10 +95,10 @@ pub struct Replayed<W> {
 pub fn replay<R: ReadAt, W: Write + Seek>(
     base: &Db<R>,
     source: &mut dyn RowSource,
-    moment: Moment,
+    moment: ReplayTarget,
     out: W,
     progress: &dyn Progress,
-) -> Result<Replayed<W>> {
+) -> Result<ReplayOutput<W>> {
     let mut out = Writer::create(out, base.page_size())?;
     let base_buckets = base.buckets()?;
     let mut hash = None;
@@ -144,7 +148,7 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     }
 
     progress.end();
-    Ok(Replayed { out: out.finish()?, hash, guessed_ttls })
+    Ok(ReplayOutput { out: out.finish()?, hash, guessed_ttls })
 }
 
 /// A filter that drops compacted records of the `key` bucket, while computing the HashKV and
@@ -153,8 +157,8 @@ struct KeyRecordFilter {
     /// The target revision.
     at: Revision,
     /// The compact revision, and the records up to that revision that survive the compaction.
-    compacted: Option<(Revision, Newest)>,
-    hash: Option<PassingHash>,
+    compacted: Option<(Revision, NewestRows)>,
+    hash: Option<StreamingHashKv>,
     /// The revision after which records may refer to leases that the snapshot lacks.
     track_leases_after: Revision,
     /// The leases that records after `track_leases_after` refer to.
@@ -170,18 +174,20 @@ impl KeyRecordFilter {
         base: &Db<R>,
         bucket: &Bucket,
         source: &mut dyn RowSource,
-        Moment { at, compacted, hashed, snapshot }: Moment,
+        ReplayTarget { at, compacted, hashed, snapshot }: ReplayTarget,
     ) -> Result<Self> {
-        let hash_marks = hashed.and_then(|(at, compact)| PassingHash::marks(at, compact));
-        let compaction_marks = compacted.map(|at| Marks { at: at.0, marked: at.0 });
+        let hash_marks =
+            hashed.and_then(|(at, compact)| StreamingHashKv::required_marks(at, compact));
+        let compaction_marks =
+            compacted.map(|at| MarkLimits { newest_as_of: at.0, mark_up_to: at.0 });
         let marks: Vec<_> = hash_marks.into_iter().chain(compaction_marks).collect();
         let mut read_source = |up_to, visit: &mut TakeRow<'_>| source.rows(up_to, visit);
-        let mut newest = Newest::of_each(base, bucket, &marks, &mut read_source)?.into_iter();
+        let mut newest = NewestRows::scan_each(base, bucket, &marks, &mut read_source)?.into_iter();
 
         let newest_for_hash = hash_marks.and_then(|_| newest.next());
-        let hash = hashed.map(|(at, compact)| PassingHash::new(at, compact, newest_for_hash));
+        let hash = hashed.map(|(at, compact)| StreamingHashKv::new(at, compact, newest_for_hash));
         // If no key is live, a compaction removes nothing from the hash.
-        let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.any());
+        let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.has_live_keys());
         let track_leases_after = if at < snapshot { Revision(0) } else { snapshot };
         Ok(Self {
             at,
@@ -198,14 +204,14 @@ impl KeyRecordFilter {
         let index = self.next_index;
         self.next_index = index.saturating_add(1);
         if let Some(hash) = &mut self.hash {
-            hash.row(index, row, message);
+            hash.add_row(index, row, message);
         }
         if row.main > self.track_leases_after {
             self.leases.record(row, message);
         }
 
         let survives =
-            |(up_to, newest): &(Revision, Newest)| row.main > *up_to || newest.is_newest(index);
+            |(up_to, newest): &(Revision, NewestRows)| row.main > *up_to || newest.is_newest(index);
         self.compacted.as_ref().is_none_or(survives)
     }
 }

@@ -34,9 +34,13 @@ mod verify;
 pub use build::SourceBytes;
 #[expect(deprecated, reason = "it remains part of the public API")]
 pub use old_member::requests_after;
-pub use old_member::{OldMember, Unapplied, old_member, unapplied_entries};
+pub use old_member::{OldMember, UnappliedEntries, old_member, unapplied_entries};
 pub use receipt::receipt_paths;
-pub use targets::{Remarks, free_space};
+pub use targets::{TargetNotices, free_space};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Remarks, Unapplied, is_carried_out};
 
 /// The permissions of every directory that is created for a member.
 const MEMBER_DIR_MODE: u32 = 0o700;
@@ -46,7 +50,7 @@ const MEMBER_DIR_MODE: u32 = 0o700;
 ///
 /// # Errors
 /// Returns the [`Error`] with which [`restore`] would reject a target before reading the source.
-pub fn preflight(plan: &Plan) -> Result<Remarks> {
+pub fn preflight(plan: &Plan) -> Result<TargetNotices> {
     targets::require_space(plan, None)?;
     examine_targets(plan).map(|(_, remarks)| remarks)
 }
@@ -57,7 +61,7 @@ pub fn preflight(plan: &Plan) -> Result<Remarks> {
 /// Member IDs are derived from all inputs that determine the data, so matching IDs imply matching
 /// data.
 #[must_use]
-pub fn is_carried_out(plan: &Plan) -> bool {
+pub fn is_already_restored(plan: &Plan) -> bool {
     let member_dirs = |target: &Target| MemberStage {
         snap: target.data_dir.join(SNAP_DIR),
         wal: target.wal_dir.clone().unwrap_or_else(|| target.data_dir.join(WAL_DIR)),

@@ -12,7 +12,7 @@ use crate::Result;
 use crate::format::bolt::Db;
 use crate::format::facts::{self, ImageFacts};
 use hash::{CoveredRange, KeyScan};
-use keys::Marks;
+use keys::MarkLimits;
 use rows::for_each_row_parallel;
 
 pub(crate) mod fingerprint;
@@ -24,10 +24,14 @@ mod select;
 pub(crate) mod table;
 
 pub use hash::{
-    KeySpace, former_hash_kv, hash_kv, hash_kv_with, key_space, key_space_with, live_keys,
+    KeySpace, hash_kv, hash_kv_before_bump, hash_kv_with, key_space, key_space_with, live_keys,
 };
 pub use rows::{Row, VisitRow};
 pub use select::{Changes, Choose, Rows};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::former_hash_kv;
 
 /// A read-only view of a database's key space: its records in revision order, and its state at any
 /// revision that has not been compacted.
@@ -74,7 +78,7 @@ impl<'a, R: ReadAt> View<'a, R> {
     /// [`Self::rows`].
     pub fn state(&self, at: Option<Revision>, visit: &mut VisitRow<'_>) -> Result<()> {
         let range = CoveredRange::new(self.db, at)?;
-        let marks = Marks { at: range.revision.0, marked: range.revision.0 };
+        let marks = MarkLimits { newest_as_of: range.revision.0, mark_up_to: range.revision.0 };
         let key_scan =
             KeyScan::with_marks(self.db, &range.bucket, range.extent(), self.workers, true, marks)?;
 

@@ -11,7 +11,7 @@ use etcdr_schemas::{ReadAt, RunningSha256, Sha256Digest};
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::facts::{self, FormerMember, ImageFacts, alarms};
-use intake::{Intake, Sink};
+use intake::{FileReceiver, Sink};
 use scanner::FactsSink;
 
 pub(crate) mod intake;
@@ -19,32 +19,36 @@ pub(crate) mod leaves;
 mod pages;
 mod scanner;
 
-pub use intake::{Checked, Expected, Form};
+pub use intake::{ExpectedChecksum, FileFormat, HashVerifier};
 pub use scanner::{ScannedSnapshot, SnapshotScanner};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Checked, Expected, Form, Source};
 
 // The source of a restore.
 
 /// A description of the snapshot or database that is being restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source {
+pub struct RestoreSource {
     /// The snapshot ID or file path to show to the user.
     pub label: String,
     /// The revision, raft position and size read from the database.
     pub facts: ImageFacts,
     /// The file format, which determines whether the file ends with etcd's checksum.
-    pub form: Form,
-    /// The SHA-256 of the file, excluding etcd's trailing checksum. With [`Checked::ByWriter`], the
-    /// file is not hashed and this value only identifies it.
+    pub form: FileFormat,
+    /// The SHA-256 of the file, excluding etcd's trailing checksum. With
+    /// [`HashVerifier::ByWriter`], the file is not hashed and this value only identifies it.
     pub sha256: Sha256Digest,
     /// The active alarms in the database, such as `NOSPACE` or `CORRUPT`.
     pub alarms: Vec<String>,
     /// The members of the cluster that the snapshot was taken from.
     pub members: Vec<FormerMember>,
     /// The size and checksum from the manifest, for a snapshot in a repository.
-    pub expected: Option<Expected>,
+    pub expected: Option<ExpectedChecksum>,
 }
 
-impl Source {
+impl RestoreSource {
     /// Reads the facts that a restore plan needs from a file that supports random access.
     ///
     /// This normally reads only a few pages and verifies nothing, because the restore does the
@@ -55,18 +59,19 @@ impl Source {
     pub fn inspect<R: ReadAt>(
         label: String,
         image: R,
-        expected: Option<Expected>,
+        expected: Option<ExpectedChecksum>,
         skip_hash_check: bool,
     ) -> Result<Self> {
-        let form = Form::of_size(image.size());
+        let form = FileFormat::of_size(image.size());
         let db = Db::open(image)?;
         let facts = facts::facts(&db)?;
         let members = facts::members(&db);
 
         // If there is a manifest, the trailing checksum was verified when the snapshot was saved.
-        let trust_trailer = form == Form::Snapshot && (expected.is_some() || !skip_hash_check);
+        let trust_trailer =
+            form == FileFormat::Snapshot && (expected.is_some() || !skip_hash_check);
         let sha256 = match expected {
-            Some(Expected { sha256, checked: Checked::ByWriter(_), .. }) => sha256,
+            Some(ExpectedChecksum { sha256, checked: HashVerifier::ByWriter(_), .. }) => sha256,
             _ if trust_trailer => read_trailer(db.source())?,
             _ => hash_without_trailer(db.source(), form)?,
         };
@@ -86,7 +91,7 @@ impl Source {
         label: String,
         chunks: impl Iterator<Item = io::Result<Bytes>>,
     ) -> Result<Self> {
-        let mut intake = Intake::new(None);
+        let mut intake = FileReceiver::new(None);
         let mut sink = FactsSink::default();
         for chunk in chunks {
             intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
@@ -97,7 +102,7 @@ impl Source {
             label,
             facts: sink.finish()?,
             form: received.form(),
-            sha256: received.content().unwrap_or(received.sha256),
+            sha256: received.content_sha256().unwrap_or(received.sha256),
             alarms: Vec::new(),
             members: Vec::new(),
             expected: None,
@@ -117,10 +122,10 @@ fn read_trailer<R: ReadAt>(file: &R) -> Result<Sha256Digest> {
 }
 
 /// Computes the SHA-256 of a file, excluding its trailing checksum if it has one.
-fn hash_without_trailer<R: ReadAt>(file: &R, form: Form) -> Result<Sha256Digest> {
+fn hash_without_trailer<R: ReadAt>(file: &R, form: FileFormat) -> Result<Sha256Digest> {
     let end = match form {
-        Form::Snapshot => file.size().saturating_sub(Sha256Digest::LEN as u64),
-        Form::RawDatabase => file.size(),
+        FileFormat::Snapshot => file.size().saturating_sub(Sha256Digest::LEN as u64),
+        FileFormat::RawDatabase => file.size(),
     };
 
     let mut sha = RunningSha256::new();
@@ -158,9 +163,9 @@ fn read_at<R: ReadAt>(file: &R, buffer: &mut [u8], offset: u64) -> Result<()> {
 pub fn as_snapshot_file(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     out: &mut dyn FnMut(Bytes) -> io::Result<()>,
-) -> Result<Form> {
+) -> Result<FileFormat> {
     let mut sink = ForwardingSink { sha: RunningSha256::new(), out };
-    let mut intake = Intake::new(None);
+    let mut intake = FileReceiver::new(None);
     for chunk in chunks {
         intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
     }

@@ -25,8 +25,12 @@ pub use backup::{
     AgreementConfig, BackOff, CaptureConfig, DrillsConfig, OnStart, PruneConfig, Retention,
     ScheduleConfig, SpoolConfig, StreamConfig,
 };
-pub use check::{Problem, parse, understood};
-pub use resolve::{Refused, Runner, Typed, resolve};
+pub use check::{Problem, normalize_values, parse};
+pub use resolve::{ResolveConfigError, Runner, SettingOverride, resolve};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{FILES, Refused, Typed, understood};
 
 /// The etcdr configuration file, `etcdr.yaml`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -166,7 +170,7 @@ impl Default for EtcdConfig {
 pub const PRIMARY: &str = "primary";
 
 /// The URL prefix that marks a location of external snapshots (files written by another tool).
-pub const FILES: &str = "files+";
+pub const EXTERNAL_URL_PREFIX: &str = "files+";
 
 /// The primary repository, where snapshots are stored.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -299,12 +303,16 @@ impl CopyConfig {
     /// Returns `true` if the repository contains external snapshots (files written by other tools).
     #[must_use]
     pub fn has_files(&self) -> bool {
-        self.files || self.url.starts_with(FILES)
+        self.files || self.url.starts_with(EXTERNAL_URL_PREFIX)
     }
 
     /// Returns the URL in its command-line form, with the `files+` prefix for external snapshots.
     fn command_line_url(&self) -> String {
-        let prefix = if self.files && !self.url.starts_with(FILES) { FILES } else { "" };
+        let prefix = if self.files && !self.url.starts_with(EXTERNAL_URL_PREFIX) {
+            EXTERNAL_URL_PREFIX
+        } else {
+            ""
+        };
         format!("{prefix}{}", self.url)
     }
 }
@@ -336,7 +344,7 @@ impl Config {
 
         let mut config = self.clone();
         let selected = config.repositories.remove(index);
-        config.repositories.insert(0, self.worked_on());
+        config.repositories.insert(0, self.active_repository());
 
         let primary = config.repositories.iter().find(|entry| entry.name == PRIMARY);
         let inherited_public_key = if selected.name == PRIMARY {
@@ -360,10 +368,10 @@ impl Config {
 
     /// Returns the active repository (the `repository` section) as an entry for `repositories`.
     #[must_use]
-    pub fn worked_on(&self) -> CopyConfig {
+    pub fn active_repository(&self) -> CopyConfig {
         let active = self.repository.clone();
         CopyConfig {
-            name: active.called().to_owned(),
+            name: active.display_name().to_owned(),
             url: active.url,
             credentials_file: active.credentials_file,
             cacert: active.cacert,
@@ -378,12 +386,12 @@ impl RepositoryConfig {
     /// Returns `true` if the repository contains external snapshots (files written by other tools).
     #[must_use]
     pub fn has_files(&self) -> bool {
-        self.url.starts_with(FILES)
+        self.url.starts_with(EXTERNAL_URL_PREFIX)
     }
 
     /// Returns the repository's display name, which is [`PRIMARY`] if `name` is empty.
     #[must_use]
-    pub fn called(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         if self.name.is_empty() { PRIMARY } else { &self.name }
     }
 
@@ -391,7 +399,7 @@ impl RepositoryConfig {
     /// primary repository or a URL given on the command line.
     #[must_use]
     pub fn is_copy(&self) -> bool {
-        self.called() != PRIMARY && !self.name.contains([':', '/'])
+        self.display_name() != PRIMARY && !self.name.contains([':', '/'])
     }
 }
 

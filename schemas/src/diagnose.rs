@@ -7,6 +7,10 @@ use std::io;
 
 use crate::{Message, MessagePart};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{carried, carry, uncarry};
+
 /// The exit codes of `etcdr`. They are a stable contract, documented in `docs/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -39,7 +43,7 @@ impl ExitCode {
     /// Converts the numeric exit code of a failed command or request. Zero and unknown numbers
     /// become [`Self::Failed`].
     #[must_use]
-    pub fn of_failure(number: u32) -> Self {
+    pub fn from_failure_code(number: u32) -> Self {
         let failure_codes = [
             Self::Usage,
             Self::Warnings,
@@ -143,7 +147,7 @@ impl Diagnosis {
     /// the next step. `safe` stays unchanged.
     #[must_use]
     pub fn caused_by(self, source: &io::Error) -> Self {
-        match carried(source) {
+        match wrapped_error(source) {
             Some(cause) => cause.diagnosis().with_safe(self.safe),
             None => self,
         }
@@ -152,7 +156,7 @@ impl Diagnosis {
 
 impl Diagnose for io::Error {
     fn diagnosis(&self) -> Diagnosis {
-        carried(self).map_or_else(Diagnosis::unknown, Diagnose::diagnosis)
+        wrapped_error(self).map_or_else(Diagnosis::unknown, Diagnose::diagnosis)
     }
 }
 
@@ -184,15 +188,15 @@ impl Error for WrappedError {
     }
 }
 
-/// Wraps an etcdr error in an [`io::Error`], so that a reader or writer can return it. [`uncarry`]
-/// reverses this.
-pub fn carry(error: impl Diagnose + Send + Sync + 'static) -> io::Error {
+/// Wraps an etcdr error in an [`io::Error`], so that a reader or writer can return it.
+/// [`take_wrapped_error`] reverses this.
+pub fn wrap_in_io_error(error: impl Diagnose + Send + Sync + 'static) -> io::Error {
     io::Error::other(WrappedError(Box::new(error)))
 }
 
 /// Returns the etcdr error that `error` wraps, if any.
 #[must_use]
-pub fn carried(error: &io::Error) -> Option<&(dyn Diagnose + Send + Sync + 'static)> {
+pub fn wrapped_error(error: &io::Error) -> Option<&(dyn Diagnose + Send + Sync + 'static)> {
     error.get_ref()?.downcast_ref::<WrappedError>().map(|wrapper| wrapper.0.as_ref())
 }
 
@@ -200,9 +204,9 @@ pub fn carried(error: &io::Error) -> Option<&(dyn Diagnose + Send + Sync + 'stat
 ///
 /// # Errors
 /// Returns `error` unchanged if it does not wrap an error of type `T`.
-pub fn uncarry<T: Diagnose + 'static>(error: io::Error) -> Result<T, io::Error> {
+pub fn take_wrapped_error<T: Diagnose + 'static>(error: io::Error) -> Result<T, io::Error> {
     let has_expected_type =
-        carried(&error).is_some_and(|inner| (inner as &(dyn Error + 'static)).is::<T>());
+        wrapped_error(&error).is_some_and(|inner| (inner as &(dyn Error + 'static)).is::<T>());
     if !has_expected_type {
         return Err(error);
     }
@@ -238,7 +242,7 @@ mod tests {
     #[test]
     fn wrapped_error_overrides_all_diagnosis_fields_except_safe() {
         let outer = Diagnosis::transient(ExitCode::Failed, "The target.", "Try again.");
-        let diagnosis = outer.clone().caused_by(&carry(WrongKey));
+        let diagnosis = outer.clone().caused_by(&wrap_in_io_error(WrongKey));
         assert_eq!(
             diagnosis,
             Diagnosis::permanent(ExitCode::Key, "The target.", "Give the right one.")
@@ -248,13 +252,15 @@ mod tests {
 
     #[test]
     fn wrapped_error_is_recovered_only_as_its_own_type() {
-        assert!(uncarry::<WrongKey>(carry(WrongKey)).is_ok());
+        assert!(take_wrapped_error::<WrongKey>(wrap_in_io_error(WrongKey)).is_ok());
 
-        let wrong_type = uncarry::<FullDisk>(carry(WrongKey)).expect_err("it is another type");
+        let wrong_type = take_wrapped_error::<FullDisk>(wrap_in_io_error(WrongKey))
+            .expect_err("it is another type");
         assert_eq!(wrong_type.to_string(), "the key is wrong");
-        assert!(carried(&wrong_type).is_some_and(|error| error.exit_code() == ExitCode::Key));
+        assert!(wrapped_error(&wrong_type).is_some_and(|error| error.exit_code() == ExitCode::Key));
 
-        let plain = uncarry::<WrongKey>(io::Error::other("plain")).expect_err("it carries none");
-        assert!(carried(&plain).is_none());
+        let plain =
+            take_wrapped_error::<WrongKey>(io::Error::other("plain")).expect_err("it carries none");
+        assert!(wrapped_error(&plain).is_none());
     }
 }

@@ -94,7 +94,7 @@ impl Hold {
 
     /// Returns `true` if the hold has not expired at `now`.
     #[must_use]
-    pub fn holds(&self, now: DateTime<Utc>) -> bool {
+    pub fn is_active(&self, now: DateTime<Utc>) -> bool {
         self.expires_at.is_none_or(|expires_at| now < expires_at)
     }
 }

@@ -2,6 +2,9 @@
 
 use std::io;
 
+#[doc(hidden)]
+pub use crate::deprecated::Hidden;
+
 // Random access, which separates the code that stores bytes from the code that interprets them.
 
 /// A source of bytes that can be read at any offset, such as a local file, encrypted snapshot data
@@ -90,9 +93,9 @@ pub trait Progress: Send + Sync {
 
 /// A [`Progress`] implementation that ignores all updates.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Hidden;
+pub struct NoProgress;
 
-impl Progress for Hidden {
+impl Progress for NoProgress {
     fn begin(&self, _: &'static str, _: Option<u64>) {}
     fn advance(&self, _: u64) {}
     fn end(&self) {}

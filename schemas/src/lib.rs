@@ -59,6 +59,7 @@
 //! # }
 //! ```
 
+mod deprecated;
 pub mod ids;
 pub mod revision;
 pub mod version;
@@ -97,7 +98,7 @@ pub use etcdr_sha256::{RunningSha256, Sha256Digest, Sha256State};
 pub use hold::Hold;
 pub use ids::{AuditId, ClusterId, ClusterName, DrillId, MemberId, RaftIndex, SnapshotId, Term};
 pub use io::ReadAt;
-pub use io::{Hidden, Progress};
+pub use io::{NoProgress, Progress};
 pub use message::{Message, MessagePart, Subcommand, SuggestedCommand};
 pub use node_phase::NodePhase;
 pub use notice::{HasNotices, Notice, NoticeKind, NoticeLevel};
@@ -105,3 +106,6 @@ pub use quorum::Quorum;
 pub use revision::Revision;
 pub use units::Zone;
 pub use version::{EtcdVersion, TargetVersion};
+
+#[doc(hidden)]
+pub use crate::deprecated::Hidden;

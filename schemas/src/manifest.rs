@@ -367,7 +367,7 @@ impl Manifest {
     /// Returns the hashes by which the members were compared: the full HashKV if there is one, or
     /// else the cached compaction hashes.
     #[must_use]
-    pub fn compared(&self) -> Option<&HashKv> {
+    pub fn compared_hashes(&self) -> Option<&HashKv> {
         let cached = self.agreement.as_ref().and_then(|agreement| agreement.compared.as_ref());
         self.hash_kv.as_ref().or(cached)
     }

@@ -9,6 +9,10 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::holding;
+
 /// The maximum size of a pause record, in bytes.
 pub const MAX_PAUSE_BYTES: u64 = 256 << 10;
 
@@ -41,7 +45,7 @@ pub struct SharedPause {
 /// Returns the pause that applies to `schedule`, preferring one that names the schedule over one
 /// for all schedules.
 #[must_use]
-pub fn holding<'a>(pauses: &'a [SharedPause], schedule: &str) -> Option<&'a SharedPause> {
+pub fn find_pause<'a>(pauses: &'a [SharedPause], schedule: &str) -> Option<&'a SharedPause> {
     let specific = pauses.iter().find(|pause| pause.schedule.as_deref() == Some(schedule));
     specific.or_else(|| pauses.iter().find(|pause| pause.schedule.is_none()))
 }

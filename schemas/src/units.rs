@@ -11,6 +11,9 @@ use jiff::{Timestamp, civil};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+#[doc(hidden)]
+pub use crate::deprecated::Shown;
+
 /// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `7d`, `2w` and `1y`
 /// (365 days). A number without a unit is in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -258,7 +261,7 @@ pub struct UnknownZone;
 
 /// The UTC times that correspond to a local time in a time zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown {
+pub enum LocalTimeMapping {
     /// The local time occurs exactly once.
     Once(DateTime<Utc>),
     /// The local time occurs twice, because the clocks are set back in between.
@@ -288,7 +291,7 @@ impl Zone {
     /// Returns the UTC times that correspond to a local time, in whole seconds. Returns `None`
     /// outside the years -9999 to 9999.
     #[must_use]
-    pub fn moments(&self, local_time: NaiveDateTime) -> Option<Shown> {
+    pub fn resolve_local_time(&self, local_time: NaiveDateTime) -> Option<LocalTimeMapping> {
         let as_utc = local_time.and_utc();
         let civil = TimeZone::UTC.to_datetime(Timestamp::from_second(as_utc.timestamp()).ok()?);
         let apply_offset = |offset: Offset| {
@@ -296,15 +299,17 @@ impl Zone {
         };
 
         Some(match self.offset_at(civil) {
-            AmbiguousOffset::Unambiguous { offset } => Shown::Once(apply_offset(offset)?),
+            AmbiguousOffset::Unambiguous { offset } => {
+                LocalTimeMapping::Once(apply_offset(offset)?)
+            }
             AmbiguousOffset::Fold { before, after } => {
-                Shown::Twice(apply_offset(before)?, apply_offset(after)?)
+                LocalTimeMapping::Twice(apply_offset(before)?, apply_offset(after)?)
             }
             AmbiguousOffset::Gap { before, .. } => {
                 // With the offset from before the gap, the time falls at or after the transition.
                 let after = Timestamp::from_second(apply_offset(before)?.timestamp() + 1).ok()?;
                 let transition = self.0.preceding(after).next()?.timestamp();
-                Shown::Never(DateTime::from_timestamp(transition.as_second(), 0)?)
+                LocalTimeMapping::Never(DateTime::from_timestamp(transition.as_second(), 0)?)
             }
         })
     }
@@ -379,27 +384,34 @@ mod tests {
     fn local_times_handle_daylight_saving_transitions() {
         let berlin: Zone = "Europe/Berlin".parse().unwrap();
         for (local_time, expected) in [
-            ("2026-01-15T12:00:00", Shown::Once(parse_utc("2026-01-15T11:00:00Z"))),
-            ("2026-07-15T12:00:00", Shown::Once(parse_utc("2026-07-15T10:00:00Z"))),
+            ("2026-01-15T12:00:00", LocalTimeMapping::Once(parse_utc("2026-01-15T11:00:00Z"))),
+            ("2026-07-15T12:00:00", LocalTimeMapping::Once(parse_utc("2026-07-15T10:00:00Z"))),
             // Clocks go from 2:00 to 3:00 on March 29, and from 3:00 to 2:00 on October 25.
-            ("2026-03-29T01:59:59", Shown::Once(parse_utc("2026-03-29T00:59:59Z"))),
-            ("2026-03-29T02:00:00", Shown::Never(parse_utc("2026-03-29T01:00:00Z"))),
-            ("2026-03-29T02:59:59", Shown::Never(parse_utc("2026-03-29T01:00:00Z"))),
-            ("2026-03-29T03:00:00", Shown::Once(parse_utc("2026-03-29T01:00:00Z"))),
+            ("2026-03-29T01:59:59", LocalTimeMapping::Once(parse_utc("2026-03-29T00:59:59Z"))),
+            ("2026-03-29T02:00:00", LocalTimeMapping::Never(parse_utc("2026-03-29T01:00:00Z"))),
+            ("2026-03-29T02:59:59", LocalTimeMapping::Never(parse_utc("2026-03-29T01:00:00Z"))),
+            ("2026-03-29T03:00:00", LocalTimeMapping::Once(parse_utc("2026-03-29T01:00:00Z"))),
             (
                 "2026-10-25T02:30:00",
-                Shown::Twice(parse_utc("2026-10-25T00:30:00Z"), parse_utc("2026-10-25T01:30:00Z")),
+                LocalTimeMapping::Twice(
+                    parse_utc("2026-10-25T00:30:00Z"),
+                    parse_utc("2026-10-25T01:30:00Z"),
+                ),
             ),
             // The rules still apply after the last transition listed in the database.
-            ("2126-07-15T12:00:00", Shown::Once(parse_utc("2126-07-15T10:00:00Z"))),
+            ("2126-07-15T12:00:00", LocalTimeMapping::Once(parse_utc("2126-07-15T10:00:00Z"))),
         ] {
-            assert_eq!(berlin.moments(local_time.parse().unwrap()), Some(expected), "{local_time}");
+            assert_eq!(
+                berlin.resolve_local_time(local_time.parse().unwrap()),
+                Some(expected),
+                "{local_time}"
+            );
         }
 
         let local = berlin.local(parse_utc("2026-07-15T22:30:00Z"));
         assert_eq!(local.to_rfc3339(), "2026-07-16T00:30:00+02:00");
         assert_eq!(Zone::UTC.local(DateTime::<Utc>::MAX_UTC), DateTime::<Utc>::MAX_UTC);
-        assert_eq!(berlin.moments(NaiveDateTime::MAX), None);
+        assert_eq!(berlin.resolve_local_time(NaiveDateTime::MAX), None);
     }
 
     #[test]

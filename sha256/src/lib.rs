@@ -11,8 +11,9 @@
 //! assert!(Sha256Digest::of(b"abc").to_string().starts_with("ba7816bf"));
 //! ```
 
-#[cfg(target_arch = "x86_64")]
 mod avx2;
+#[cfg(target_arch = "x86_64")]
+mod deprecated;
 
 use std::array::from_fn;
 use std::fmt;
@@ -222,7 +223,7 @@ impl Sha256State {
     /// The length of a serialized state in bytes.
     pub const LEN: usize = 32;
 
-    /// The number of sections that [`Self::after_each`] hashes in parallel.
+    /// The number of sections that [`Self::advance_sections`] hashes in parallel.
     pub const SECTIONS: usize = LANES;
 
     /// The state before the first block (FIPS 180-4, 5.3.3).
@@ -267,7 +268,7 @@ impl Sha256State {
     /// resulting states. The sections must have the same length. A trailing partial block is
     /// ignored.
     #[must_use]
-    pub fn after_each(before: [Self; LANES], sections: [&[u8]; LANES]) -> [Self; LANES] {
+    pub fn advance_sections(before: [Self; LANES], sections: [&[u8]; LANES]) -> [Self; LANES] {
         let blocks = sections.map(|section| section.as_chunks().0);
         #[cfg(target_arch = "x86_64")]
         if let Some(advanced) = avx2::compress_streams(before.map(|state| state.0), blocks) {
@@ -341,7 +342,7 @@ mod tests {
                 section.as_chunks().0.iter().for_each(|block| compress256(&mut state.0, &[*block]));
             }
 
-            let after = Sha256State::after_each(before, sections);
+            let after = Sha256State::advance_sections(before, sections);
             assert_eq!(after[..LANES - 1], before[1..], "{blocks}");
             assert_eq!(after[LANES - 1], state);
 

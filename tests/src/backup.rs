@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::etcd::Cluster;
-use crate::process::{self, Running, Said, finish};
+use crate::process::{self, BackgroundProcess, CommandOutput, run_to_exit};
 
 /// Returns the path of the binary under test.
 ///
@@ -20,7 +20,7 @@ use crate::process::{self, Running, Said, finish};
 /// # Panics
 /// Panics if the binary cannot be built.
 #[must_use]
-pub fn etcdr() -> &'static Path {
+pub fn etcdr_binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| match std::env::var_os("ETCDR_BIN") {
         Some(path) => PathBuf::from(path),
@@ -56,14 +56,14 @@ fn build_binary() -> PathBuf {
 
 /// A temporary directory with keys and an environment for running `etcdr`. Removed on drop.
 #[derive(Debug)]
-pub struct Backup {
+pub struct BackupFixture {
     dir: TempDir,
     env: Vec<(String, String)>,
     /// The repository's URL.
     pub repository: String,
 }
 
-impl Backup {
+impl BackupFixture {
     /// Creates a fixture with keys but without a repository.
     ///
     /// # Panics
@@ -75,9 +75,9 @@ impl Backup {
         let mut fixture = Self { dir, env: Vec::new(), repository: repository.clone() };
 
         let keys_dir = fixture.path("keys");
-        fixture.run(&["keygen", "--dir", &keys_dir]).ok();
-        fixture.set("ETCDR_REPOSITORY", &repository);
-        fixture.set("ETCDR_IDENTITY", &format!("{keys_dir}/identity.txt"));
+        fixture.run(&["keygen", "--dir", &keys_dir]).assert_ok();
+        fixture.set_env("ETCDR_REPOSITORY", &repository);
+        fixture.set_env("ETCDR_IDENTITY", &format!("{keys_dir}/identity.txt"));
         fixture
     }
 
@@ -98,12 +98,12 @@ impl Backup {
     /// # Panics
     /// Panics if the keys or the repository cannot be created.
     #[must_use]
-    pub fn at(url: &str, env: &[(&str, String)]) -> Self {
+    pub fn with_repository(url: &str, env: &[(&str, String)]) -> Self {
         let mut fixture = Self::without_repository();
         url.clone_into(&mut fixture.repository);
-        fixture.set("ETCDR_REPOSITORY", url);
+        fixture.set_env("ETCDR_REPOSITORY", url);
         for (name, value) in env {
-            fixture.set(name, value);
+            fixture.set_env(name, value);
         }
 
         fixture.init_repository();
@@ -112,7 +112,7 @@ impl Backup {
 
     fn init_repository(&self) {
         let recipient = self.recipient();
-        self.run(&["init", "--recipient", &recipient]).ok();
+        self.run(&["init", "--recipient", &recipient]).assert_ok();
     }
 
     /// Returns the public key that snapshots are encrypted to.
@@ -127,21 +127,21 @@ impl Backup {
     }
 
     /// Sets an environment variable for all later commands.
-    pub fn set(&mut self, name: &str, value: &str) {
-        self.unset(name);
+    pub fn set_env(&mut self, name: &str, value: &str) {
+        self.unset_env(name);
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
     /// Removes an environment variable for all later commands.
-    pub fn unset(&mut self, name: &str) {
+    pub fn unset_env(&mut self, name: &str) {
         self.env.retain(|(existing, _)| existing != name);
     }
 
     /// Points all later commands at `cluster`, using its credentials if it has any.
-    pub fn watch(&mut self, cluster: &Cluster) {
-        self.set("ETCDCTL_ENDPOINTS", &cluster.endpoints.join(","));
+    pub fn use_cluster(&mut self, cluster: &Cluster) {
+        self.set_env("ETCDCTL_ENDPOINTS", &cluster.endpoints.join(","));
         if let Some(user) = cluster.user() {
-            self.set("ETCDCTL_USER", user);
+            self.set_env("ETCDCTL_USER", user);
         }
     }
 
@@ -160,7 +160,7 @@ impl Backup {
     /// Builds an `etcdr` command with these arguments, without running it.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = process::command(etcdr());
+        let mut command = process::command(etcdr_binary());
         command.args(args).envs(self.env.iter().map(|(name, value)| (name, value)));
         command.env("HOME", self.dir.path()).env("TMPDIR", self.dir.path());
         command.current_dir(self.dir.path());
@@ -169,8 +169,8 @@ impl Backup {
 
     /// Runs `etcdr` to completion.
     #[must_use]
-    pub fn run(&self, args: &[&str]) -> Said {
-        finish(&mut self.command(args), &[])
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
+        run_to_exit(&mut self.command(args), &[])
     }
 
     /// Runs `etcdr` with JSON output and returns the report, validated against its schema.
@@ -178,20 +178,20 @@ impl Backup {
     /// # Panics
     /// Panics if the exit code is neither 0 nor 3 (warnings), or if the report is invalid.
     #[track_caller]
-    pub fn json(&self, args: &[&str]) -> Value {
+    pub fn run_json(&self, args: &[&str]) -> Value {
         let output = self.run(&[args, &["--output", "json"]].concat());
-        let output = if output.code == 3 { output } else { output.ok() };
+        let output = if output.code == 3 { output } else { output.assert_ok() };
 
         let report = output.json();
-        assert_valid(&report);
+        assert_matches_schema(&report);
         report
     }
 
     /// Starts `etcdr` in the background.
     #[must_use]
-    pub fn spawn(&self, args: &[&str]) -> Running {
+    pub fn spawn(&self, args: &[&str]) -> BackgroundProcess {
         let log = self.dir.path().join("spawned.log");
-        Running::start(&mut self.command(args), &log)
+        BackgroundProcess::start(&mut self.command(args), &log)
     }
 
     /// Saves a snapshot and returns its ID.
@@ -200,7 +200,7 @@ impl Backup {
     /// Panics if the save fails or prints anything other than the ID on stdout.
     #[track_caller]
     pub fn save(&self) -> String {
-        let output = self.run(&["snapshot", "save"]).ok();
+        let output = self.run(&["snapshot", "save"]).assert_ok();
         let id = output.stdout_text().trim().to_owned();
         assert!(id.parse::<etcdr_schemas::SnapshotId>().is_ok(), "not an id: {id:?}");
         id
@@ -212,8 +212,8 @@ impl Backup {
     /// Panics if the listing fails or reports an unusable manifest.
     #[must_use]
     #[track_caller]
-    pub fn ids(&self) -> Vec<String> {
-        let list = self.json(&["snapshot", "list"]);
+    pub fn snapshot_ids(&self) -> Vec<String> {
+        let list = self.run_json(&["snapshot", "list"]);
         assert_eq!(list["unusable"].as_array().map(Vec::len), Some(0), "{list}");
 
         let snapshots = list["snapshots"].as_array().expect("snapshots");
@@ -225,7 +225,7 @@ impl Backup {
 
     /// Returns the keys of all objects in a local repository.
     #[must_use]
-    pub fn objects(&self) -> Vec<String> {
+    pub fn object_keys(&self) -> Vec<String> {
         let mut files = files_under(Path::new(self.repository.trim_start_matches("file://")));
         files.retain(|name| name != ".etcdr-reserve");
         files
@@ -233,12 +233,12 @@ impl Backup {
 
     /// Returns the path of the file that stores an object in a local repository.
     #[must_use]
-    pub fn object(&self, key: &str) -> PathBuf {
+    pub fn object_path(&self, key: &str) -> PathBuf {
         Path::new(self.repository.trim_start_matches("file://")).join(key)
     }
 }
 
-impl Default for Backup {
+impl Default for BackupFixture {
     fn default() -> Self {
         Self::new()
     }
@@ -269,7 +269,7 @@ pub fn files_under(root: &Path) -> Vec<String> {
 /// # Panics
 /// Panics if the report does not name a schema or does not match it.
 #[track_caller]
-pub fn assert_valid(report: &Value) {
+pub fn assert_matches_schema(report: &Value) {
     let name = report["schema"].as_str().unwrap_or_else(|| panic!("no schema in {report}"));
     let validator = validator(name);
     let errors: Vec<_> = validator.iter_errors(report).map(|error| error.to_string()).collect();

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 /// The PEM files of a certificate and its private key.
 #[derive(Debug, Clone)]
-pub struct Pair {
+pub struct CertKeyPair {
     /// The path of the certificate.
     pub cert: PathBuf,
     /// The path of the private key.
@@ -26,11 +26,11 @@ pub struct Certs {
     /// The certificate of an unrelated CA.
     pub wrong_ca: PathBuf,
     /// A server certificate for `localhost` and `127.0.0.1`.
-    pub server: Pair,
+    pub server: CertKeyPair,
     /// A valid client certificate.
-    pub client: Pair,
+    pub client: CertKeyPair,
     /// An expired client certificate.
-    pub expired: Pair,
+    pub expired_client: CertKeyPair,
 }
 
 impl Certs {
@@ -49,7 +49,7 @@ impl Certs {
             wrong_ca,
             server: issue_certificate(dir.path(), "server", &issuer, false),
             client: issue_certificate(dir.path(), "client", &issuer, false),
-            expired: issue_certificate(dir.path(), "expired", &issuer, true),
+            expired_client: issue_certificate(dir.path(), "expired", &issuer, true),
             dir,
         }
     }
@@ -59,7 +59,7 @@ impl Certs {
     /// # Panics
     /// Panics if the certificate cannot be generated or written.
     #[must_use]
-    pub fn self_signed(&self) -> Pair {
+    pub fn self_signed(&self) -> CertKeyPair {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -101,7 +101,7 @@ fn issue_certificate(
     name: &str,
     issuer: &Issuer<'static, KeyPair>,
     is_expired: bool,
-) -> Pair {
+) -> CertKeyPair {
     let key = KeyPair::generate().expect("a key");
     let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
     let mut params = CertificateParams::new(names).expect("names");
@@ -118,8 +118,9 @@ fn issue_certificate(
     write_pem_files(dir, name, &cert.pem(), &key)
 }
 
-fn write_pem_files(dir: &Path, name: &str, cert: &str, key: &KeyPair) -> Pair {
-    let pair = Pair { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) };
+fn write_pem_files(dir: &Path, name: &str, cert: &str, key: &KeyPair) -> CertKeyPair {
+    let pair =
+        CertKeyPair { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) };
     std::fs::write(&pair.cert, cert).expect("a file");
     std::fs::write(&pair.key, key.serialize_pem()).expect("a file");
     pair

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::process::{command, finish};
+use crate::process::{command, run_to_exit};
 
 /// The C source of the preloaded library. It shifts the wall clock, but not the monotonic clocks.
 const LIBRARY_SOURCE: &str = r"
@@ -30,12 +30,12 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 /// # Panics
 /// Panics if `cc` is missing or fails.
 #[must_use]
-pub fn ahead(dir: &Path, seconds: i64) -> (String, String) {
+pub fn shifted_clock_env(dir: &Path, seconds: i64) -> (String, String) {
     let library = dir.join(format!("clock{seconds}.so")).display().to_string();
     let mut compiler = command("cc");
     compiler.args(["-shared", "-fPIC", "-x", "c", "-", "-o", &library]);
     compiler.arg(format!("-DSECONDS=({seconds})"));
-    finish(&mut compiler, LIBRARY_SOURCE.as_bytes()).ok();
+    run_to_exit(&mut compiler, LIBRARY_SOURCE.as_bytes()).assert_ok();
 
     ("LD_PRELOAD".to_owned(), library)
 }
@@ -44,7 +44,7 @@ pub fn ahead(dir: &Path, seconds: i64) -> (String, String) {
 ///
 /// Snapshot IDs, signatures and reports have timestamps in whole seconds. After this call, new ones
 /// sort after all existing ones.
-pub fn next_second() {
+pub fn wait_for_next_second() {
     /// File modification times come from a coarse clock, which lags by up to one timer tick.
     const MARGIN: Duration = Duration::from_millis(20);
 

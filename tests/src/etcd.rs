@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
 use crate::certs::Certs;
-use crate::process::{Running, Said, command, finish};
+use crate::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
 use crate::versions::EtcdVersion;
 
 /// Returns an unused TCP port below the ephemeral range that outgoing connections use.
@@ -48,7 +48,7 @@ fn can_bind(port: u16) -> bool {
 
 /// Optional settings for a test cluster.
 #[derive(Debug, Clone, Default)]
-pub struct Extra {
+pub struct ClusterSettings {
     /// Additional flags for each etcd server.
     pub server_args: Vec<String>,
     /// Whether clients connect over TLS.
@@ -57,7 +57,7 @@ pub struct Extra {
     pub client_args: Vec<String>,
 }
 
-impl Extra {
+impl ClusterSettings {
     /// Returns settings that require clients to present a certificate issued by the CA of `certs`.
     #[must_use]
     pub fn mutual_tls(certs: &Certs) -> Self {
@@ -86,32 +86,32 @@ impl Extra {
 
 /// The name, peer URL and directories of a member to start.
 #[derive(Debug, Clone)]
-pub struct MemberAt {
+pub struct TestMember {
     /// The member's name.
     pub name: String,
     /// The member's peer URL.
-    pub peer: String,
+    pub peer_url: String,
     /// The data directory, which etcd creates if it is missing.
     pub data_dir: PathBuf,
     /// The WAL directory, or `None` to keep the WAL in the data directory.
     pub wal_dir: Option<PathBuf>,
 }
 
-impl MemberAt {
+impl TestMember {
     /// Creates a member configuration with a free peer port.
     #[must_use]
     pub fn new(name: &str, data_dir: PathBuf) -> Self {
         let peer = format!("http://127.0.0.1:{}", free_port());
-        Self { name: name.to_owned(), peer, data_dir, wal_dir: None }
+        Self { name: name.to_owned(), peer_url: peer, data_dir, wal_dir: None }
     }
 }
 
 /// Returns the value of `--initial-cluster` for these members.
 #[must_use]
-pub fn initial_cluster(members: &[MemberAt]) -> String {
+pub fn initial_cluster(members: &[TestMember]) -> String {
     members
         .iter()
-        .map(|member| format!("{}={}", member.name, member.peer))
+        .map(|member| format!("{}={}", member.name, member.peer_url))
         .collect::<Vec<_>>()
         .join(",")
 }
@@ -124,9 +124,9 @@ pub struct Cluster {
     /// The client endpoint of each member.
     pub endpoints: Vec<String>,
     /// The configuration of each member, in the same order as `endpoints`.
-    pub members: Vec<MemberAt>,
-    processes: Vec<Running>,
-    settings: Extra,
+    pub members: Vec<TestMember>,
+    processes: Vec<BackgroundProcess>,
+    settings: ClusterSettings,
     user: Option<String>,
     log_dir: TempDir,
 }
@@ -138,7 +138,7 @@ impl Cluster {
     /// Panics if the cluster does not become ready.
     #[must_use]
     pub fn new(version: &EtcdVersion, count: usize, dir: &Path) -> Self {
-        Self::new_with(version, count, dir, Extra::default())
+        Self::with_settings(version, count, dir, ClusterSettings::default())
     }
 
     /// Starts an empty cluster of `count` members with custom settings.
@@ -146,11 +146,16 @@ impl Cluster {
     /// # Panics
     /// Panics if the cluster does not become ready.
     #[must_use]
-    pub fn new_with(version: &EtcdVersion, count: usize, dir: &Path, settings: Extra) -> Self {
+    pub fn with_settings(
+        version: &EtcdVersion,
+        count: usize,
+        dir: &Path,
+        settings: ClusterSettings,
+    ) -> Self {
         let members: Vec<_> = (0..count)
-            .map(|index| MemberAt::new(&format!("m{index}"), dir.join(format!("m{index}.etcd"))))
+            .map(|index| TestMember::new(&format!("m{index}"), dir.join(format!("m{index}.etcd"))))
             .collect();
-        Self::boot(version, members, settings)
+        Self::from_members(version, members, settings)
     }
 
     /// Starts the members on their data directories, and waits until each member serves reads.
@@ -158,7 +163,11 @@ impl Cluster {
     /// # Panics
     /// Panics if the cluster does not become ready.
     #[must_use]
-    pub fn boot(version: &EtcdVersion, members: Vec<MemberAt>, settings: Extra) -> Self {
+    pub fn from_members(
+        version: &EtcdVersion,
+        members: Vec<TestMember>,
+        settings: ClusterSettings,
+    ) -> Self {
         let log_dir = tempfile::tempdir().expect("a temporary directory");
         let mut cluster = Self {
             version: version.clone(),
@@ -190,9 +199,9 @@ impl Cluster {
         etcd.arg("--data-dir").arg(&member.data_dir);
         etcd.args([
             "--listen-peer-urls",
-            &member.peer,
+            &member.peer_url,
             "--initial-advertise-peer-urls",
-            &member.peer,
+            &member.peer_url,
         ]);
         etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
 
@@ -210,7 +219,7 @@ impl Cluster {
         etcd.args(&self.settings.server_args);
 
         let log = self.log_dir.path().join(format!("{}.log", member.name));
-        let process = Running::start(&mut etcd, &log);
+        let process = BackgroundProcess::start(&mut etcd, &log);
 
         if let Some(old_process) = self.processes.get_mut(index) {
             *old_process = process;
@@ -232,7 +241,7 @@ impl Cluster {
                 return;
             }
 
-            let has_exited = self.processes.iter_mut().any(|process| !process.alive());
+            let has_exited = self.processes.iter_mut().any(|process| !process.is_running());
             if has_exited || start.elapsed() > Duration::from_secs(60) {
                 let logs: Vec<_> = self
                     .processes
@@ -263,11 +272,11 @@ impl Cluster {
     }
 
     /// Runs `etcdctl` against `endpoint`, without checking the exit code.
-    pub fn ctl_at(&self, endpoint: &str, args: &[&str]) -> Said {
+    pub fn ctl_at(&self, endpoint: &str, args: &[&str]) -> CommandOutput {
         self.run_etcdctl(endpoint, args, &[])
     }
 
-    fn run_etcdctl(&self, endpoint: &str, args: &[&str], input: &[u8]) -> Said {
+    fn run_etcdctl(&self, endpoint: &str, args: &[&str], input: &[u8]) -> CommandOutput {
         let mut ctl = command(self.version.tool("etcdctl"));
         ctl.env("ETCDCTL_API", "3")
             .args(["--endpoints", endpoint])
@@ -275,7 +284,7 @@ impl Cluster {
         if let Some(user) = &self.user {
             ctl.args(["--user", user]);
         }
-        finish(ctl.args(args), input)
+        run_to_exit(ctl.args(args), input)
     }
 
     /// Runs `etcdctl` against the first member and returns its stdout.
@@ -286,7 +295,7 @@ impl Cluster {
     /// Panics if `etcdctl` fails.
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
-        self.ctl_with(args, &[])
+        self.ctl_with_stdin(args, &[])
     }
 
     /// Runs `etcdctl` against the first member with `input` on stdin, and returns its stdout.
@@ -294,8 +303,8 @@ impl Cluster {
     /// # Panics
     /// Panics if `etcdctl` fails.
     #[track_caller]
-    pub fn ctl_with(&self, args: &[&str], input: &[u8]) -> String {
-        self.run_etcdctl(self.endpoint(), args, input).ok().stdout_text()
+    pub fn ctl_with_stdin(&self, args: &[&str], input: &[u8]) -> String {
+        self.run_etcdctl(self.endpoint(), args, input).assert_ok().stdout_text()
     }
 
     /// Runs `etcdctl` against the first member and returns its JSON output.
@@ -304,8 +313,8 @@ impl Cluster {
     /// Panics if `etcdctl` fails or does not print JSON.
     #[must_use]
     #[track_caller]
-    pub fn ask(&self, args: &[&str]) -> Value {
-        self.ask_at(self.endpoint(), args)
+    pub fn ctl_json(&self, args: &[&str]) -> Value {
+        self.ctl_json_at(self.endpoint(), args)
     }
 
     /// Runs `etcdctl` against `endpoint` and returns its JSON output.
@@ -314,8 +323,8 @@ impl Cluster {
     /// Panics if `etcdctl` fails or does not print JSON.
     #[must_use]
     #[track_caller]
-    pub fn ask_at(&self, endpoint: &str, args: &[&str]) -> Value {
-        self.ctl_at(endpoint, &[args, &["-w", "json"]].concat()).ok().json()
+    pub fn ctl_json_at(&self, endpoint: &str, args: &[&str]) -> Value {
+        self.ctl_at(endpoint, &[args, &["-w", "json"]].concat()).assert_ok().json()
     }
 
     /// Returns each member's HashKV and compact revision. A `revision` of 0 hashes the current
@@ -328,7 +337,8 @@ impl Cluster {
     pub fn hash_kv(&self, revision: i64) -> Vec<(u64, i64)> {
         let revision_arg = revision.to_string();
         let query_member = |endpoint: &String| {
-            let response = self.ask_at(endpoint, &["endpoint", "hashkv", "--rev", &revision_arg]);
+            let response =
+                self.ctl_json_at(endpoint, &["endpoint", "hashkv", "--rev", &revision_arg]);
             let result = &response[0]["HashKV"];
             let hash = result["hash"].as_u64().unwrap_or_else(|| panic!("no hash in {response}"));
             (hash, result["compact_revision"].as_i64().unwrap_or(0))
@@ -342,7 +352,7 @@ impl Cluster {
     /// Panics if the cluster does not respond.
     #[must_use]
     pub fn revision(&self) -> i64 {
-        self.ask(&["get", "no-such-key"])["header"]["revision"].as_i64().expect("a revision")
+        self.ctl_json(&["get", "no-such-key"])["header"]["revision"].as_i64().expect("a revision")
     }
 
     /// Sums the samples of a member's metric whose labels contain all of `labels`.
@@ -377,7 +387,7 @@ impl Cluster {
 
     /// Kills all members with SIGKILL.
     pub fn kill(&mut self) {
-        self.processes.iter_mut().for_each(Running::kill);
+        self.processes.iter_mut().for_each(BackgroundProcess::kill);
     }
 
     /// Kills one member with SIGKILL.

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::backup::Backup;
+use crate::backup::BackupFixture;
 use crate::etcd::{Cluster, free_port};
-use crate::process::{Running, wrapped};
+use crate::process::{BackgroundProcess, wrap_command};
 
-/// The time that [`until`] waits for a condition before it fails the test.
+/// The time that [`wait_until`] waits for a condition before it fails the test.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -24,13 +24,13 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Agent {
     /// The agent's name.
     pub name: String,
-    /// The configuration. Changes take effect only after [`Agent::write`] saves them.
+    /// The configuration. Changes take effect only after [`Agent::write_config`] saves them.
     pub config: Value,
     /// The port of the agent's HTTP server.
     pub port: u16,
     config_path: PathBuf,
     log_path: PathBuf,
-    process: Option<Running>,
+    process: Option<BackgroundProcess>,
 }
 
 impl Agent {
@@ -40,7 +40,7 @@ impl Agent {
     /// # Panics
     /// Panics if the configuration file cannot be written.
     #[must_use]
-    pub fn new(fixture: &Backup, name: &str, endpoint: &str, cron: &str) -> Self {
+    pub fn new(fixture: &BackupFixture, name: &str, endpoint: &str, cron: &str) -> Self {
         let port = free_port();
         let config = json!({
             "etcd": {"endpoint": endpoint},
@@ -61,7 +61,7 @@ impl Agent {
         let log_path = PathBuf::from(fixture.path(&format!("{name}.log")));
         let agent =
             Self { name: name.to_owned(), config, port, config_path, log_path, process: None };
-        agent.write();
+        agent.write_config();
         agent
     }
 
@@ -69,14 +69,14 @@ impl Agent {
     ///
     /// # Panics
     /// Panics if the file cannot be written.
-    pub fn write(&self) {
+    pub fn write_config(&self) {
         let text = serde_json::to_vec_pretty(&self.config).expect("JSON, and so YAML");
         std::fs::write(&self.config_path, text).expect("a configuration file");
     }
 
     /// Returns the path of the configuration file.
     #[must_use]
-    pub fn file(&self) -> &Path {
+    pub fn config_file(&self) -> &Path {
         &self.config_path
     }
 
@@ -84,15 +84,15 @@ impl Agent {
     ///
     /// # Panics
     /// Panics if the process cannot be started.
-    pub fn start(&mut self, fixture: &Backup) {
-        self.start_by(fixture, &[]);
+    pub fn start(&mut self, fixture: &BackupFixture) {
+        self.start_wrapped(fixture, &[]);
     }
 
     /// Starts the agent through the command `wrapper`, which must `exec` its remaining arguments.
     ///
     /// # Panics
     /// Panics if the process cannot be started.
-    pub fn start_by(&mut self, fixture: &Backup, wrapper: &[&str]) {
+    pub fn start_wrapped(&mut self, fixture: &BackupFixture, wrapper: &[&str]) {
         self.kill_and_archive_log();
 
         let config_path = self.config_path.display().to_string();
@@ -102,10 +102,10 @@ impl Agent {
             command.env_remove(name);
         }
         if !wrapper.is_empty() {
-            command = wrapped(&command, wrapper);
+            command = wrap_command(&command, wrapper);
         }
 
-        self.process = Some(Running::start(&mut command, &self.log_path));
+        self.process = Some(BackgroundProcess::start(&mut command, &self.log_path));
     }
 
     fn kill_and_archive_log(&mut self) {
@@ -124,7 +124,7 @@ impl Agent {
     ///
     /// # Panics
     /// Panics if the agent has not been started.
-    pub fn process(&mut self) -> &mut Running {
+    pub fn process(&mut self) -> &mut BackgroundProcess {
         self.process.as_mut().expect("the agent was started")
     }
 
@@ -133,7 +133,7 @@ impl Agent {
     /// # Panics
     /// Panics if the agent is not running.
     #[must_use]
-    pub fn memory(&mut self) -> u64 {
+    pub fn resident_bytes(&mut self) -> u64 {
         let status_path = format!("/proc/{}/status", self.process().id());
         let status = std::fs::read_to_string(status_path).expect("the agent lives");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
@@ -148,7 +148,7 @@ impl Agent {
 
     /// Returns the agent's complete log, including earlier runs.
     #[must_use]
-    pub fn said(&self) -> String {
+    pub fn log(&self) -> String {
         let archived_log =
             std::fs::read_to_string(self.log_path.with_extension("old")).unwrap_or_default();
         archived_log + &std::fs::read_to_string(&self.log_path).unwrap_or_default()
@@ -161,8 +161,8 @@ impl Agent {
     /// Panics if the agent does not respond in time.
     #[must_use]
     #[track_caller]
-    pub fn get(&self, path: &str) -> (u16, String) {
-        get(self.port, path)
+    pub fn http_get(&self, path: &str) -> (u16, String) {
+        http_get(self.port, path)
     }
 
     /// Returns the agent's status from `/status.json`.
@@ -172,7 +172,7 @@ impl Agent {
     #[must_use]
     #[track_caller]
     pub fn status(&self) -> Value {
-        let response = self.get("/status.json").1;
+        let response = self.http_get("/status.json").1;
         let (_, body) = response.split_once("\r\n\r\n").expect("a body");
         serde_json::from_str(body).expect("JSON")
     }
@@ -182,11 +182,11 @@ impl Agent {
     /// # Panics
     /// Panics if the text does not appear in time.
     #[track_caller]
-    pub fn says(&self, text: &str) {
-        until(
+    pub fn wait_for_log(&self, text: &str) {
+        wait_until(
             &format!("{} says {text:?}", self.name),
-            || self.said().contains(text),
-            || self.said(),
+            || self.log().contains(text),
+            || self.log(),
         );
     }
 }
@@ -197,7 +197,7 @@ impl Agent {
 /// Panics if the wait times out. The message contains `description` and the output of
 /// `diagnostics`.
 #[track_caller]
-pub fn until(
+pub fn wait_until(
     description: &str,
     mut condition: impl FnMut() -> bool,
     diagnostics: impl Fn() -> String,
@@ -222,7 +222,7 @@ pub fn until(
 
 /// Configures one agent for each member of `cluster`, all with the schedule `cron`.
 #[must_use]
-pub fn beside_each(fixture: &Backup, cluster: &Cluster, cron: &str) -> Vec<Agent> {
+pub fn agent_per_member(fixture: &BackupFixture, cluster: &Cluster, cron: &str) -> Vec<Agent> {
     let endpoints = cluster.endpoints.iter().enumerate();
     endpoints
         .map(|(index, endpoint)| Agent::new(fixture, &format!("a{index}"), endpoint, cron))
@@ -235,10 +235,10 @@ pub fn beside_each(fixture: &Backup, cluster: &Cluster, cron: &str) -> Vec<Agent
 /// Panics if the repository cannot be listed.
 #[must_use]
 #[track_caller]
-pub fn by_tick(fixture: &Backup) -> BTreeMap<String, Vec<String>> {
+pub fn snapshots_by_tick(fixture: &BackupFixture) -> BTreeMap<String, Vec<String>> {
     let mut ids_by_tick: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for id in fixture.ids() {
-        let report = fixture.json(&["snapshot", "show", &id]);
+    for id in fixture.snapshot_ids() {
+        let report = fixture.run_json(&["snapshot", "show", &id]);
         if let Some(tick) = report["manifest"]["trigger"]["tick"].as_str() {
             ids_by_tick.entry(tick.to_owned()).or_default().push(id);
         }
@@ -253,7 +253,7 @@ pub fn by_tick(fixture: &Backup) -> BTreeMap<String, Vec<String>> {
 /// Panics if the server does not respond in time.
 #[must_use]
 #[track_caller]
-pub fn get(port: u16, path: &str) -> (u16, String) {
+pub fn http_get(port: u16, path: &str) -> (u16, String) {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
         return (0, String::new());
     };

@@ -19,7 +19,7 @@ pub struct Gateway {
 
 /// Encodes an etcd key or value as base64, as the gateway requires.
 #[must_use]
-pub fn encode(bytes: impl AsRef<[u8]>) -> String {
+pub fn encode_base64(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
@@ -89,6 +89,6 @@ impl Gateway {
     /// Panics if etcd responds with an error.
     #[track_caller]
     pub fn put(&self, key: &str, value: impl AsRef<[u8]>) {
-        self.call("kv/put", &json!({"key": encode(key), "value": encode(value)}));
+        self.call("kv/put", &json!({"key": encode_base64(key), "value": encode_base64(value)}));
     }
 }

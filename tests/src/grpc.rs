@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 /// The fault that the proxy injects instead of forwarding a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum CallFault {
     /// Responds with this gRPC status code and message.
     Error(u8, &'static str),
     /// Never responds.
@@ -26,7 +26,7 @@ pub enum Answer {
 }
 
 /// The faults to inject, keyed by gRPC method name, such as `HashKV`.
-type Faults = Arc<Mutex<BTreeMap<&'static str, Answer>>>;
+type Faults = Arc<Mutex<BTreeMap<&'static str, CallFault>>>;
 
 /// The method names of the received calls, in order.
 type CallLog = Arc<Mutex<Vec<String>>>;
@@ -80,7 +80,7 @@ impl GrpcProxy {
     ///
     /// # Panics
     /// Panics if a proxy thread has panicked.
-    pub fn answer(&self, faults: &[(&'static str, Answer)]) {
+    pub fn set_faults(&self, faults: &[(&'static str, CallFault)]) {
         *self.faults.lock().expect("no thread panics with it") = faults.iter().copied().collect();
     }
 
@@ -89,7 +89,7 @@ impl GrpcProxy {
     /// # Panics
     /// Panics if a proxy thread has panicked.
     #[must_use]
-    pub fn seen(&self) -> Vec<String> {
+    pub fn received_calls(&self) -> Vec<String> {
         self.calls.lock().expect("no thread panics with it").clone()
     }
 }
@@ -138,8 +138,8 @@ async fn handle_call(
     calls.lock().expect("no thread panics with it").push(method);
 
     match fault {
-        Some(Answer::Hangs) => std::future::pending().await,
-        Some(Answer::Error(code, message)) => Ok(error_response(code, message)),
+        Some(CallFault::Hangs) => std::future::pending().await,
+        Some(CallFault::Error(code, message)) => Ok(error_response(code, message)),
         None => Ok(match upstream.send_request(request).await {
             Ok(response) => response.map(BodyExt::boxed),
             Err(_) => error_response(14, "the proxy has lost etcd"),

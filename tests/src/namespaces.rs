@@ -4,11 +4,11 @@ use std::env;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use crate::backup::etcdr;
-use crate::process::{command, finish, run};
+use crate::backup::etcdr_binary;
+use crate::process::{command, run, run_to_exit};
 use crate::skip;
 
-/// The environment variable that marks the child process started by [`isolated`].
+/// The environment variable that marks the child process started by [`run_isolated`].
 const ISOLATED_ENV_VAR: &str = "ETCDR_TEST_ISOLATED";
 
 /// Returns `true` if this user can create namespaces. Otherwise, records a skip.
@@ -41,7 +41,7 @@ pub fn available() -> bool {
 ///
 /// # Panics
 /// Panics if `body` panics.
-pub fn isolated(body: impl FnOnce()) {
+pub fn run_isolated(body: impl FnOnce()) {
     if env::var_os(ISOLATED_ENV_VAR).is_some() {
         return body();
     }
@@ -66,8 +66,8 @@ pub fn isolated(body: impl FnOnce()) {
         .arg(env::current_exe().expect("the path of this test"))
         .arg(test_name)
         .arg(etc_dir.path());
-    unshare.envs(env::vars_os()).env("ETCDR_BIN", etcdr()).env(ISOLATED_ENV_VAR, "1");
+    unshare.envs(env::vars_os()).env("ETCDR_BIN", etcdr_binary()).env(ISOLATED_ENV_VAR, "1");
 
-    let output = finish(&mut unshare, &[]).ok();
+    let output = run_to_exit(&mut unshare, &[]).assert_ok();
     assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");
 }

@@ -11,8 +11,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io, thread};
 
-use crate::fleet::until;
-use crate::process::{Running, command, finish, wrapped};
+use crate::fleet::wait_until;
+use crate::process::{BackgroundProcess, command, run_to_exit, wrap_command};
 use crate::{namespaces, skip};
 
 /// A set of TCP proxies that can partition any two nodes. The proxies run until the test ends.
@@ -46,7 +46,7 @@ impl Network {
     /// # Panics
     /// Panics if no port is free.
     #[must_use]
-    pub fn front(&self, name: &str, upstream: &str) -> String {
+    pub fn add_proxy(&self, name: &str, upstream: &str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
 
@@ -99,7 +99,7 @@ impl Network {
 
     /// Partitions two nodes, or a node and a storage backend. Open connections between them are
     /// closed, and new ones are dropped.
-    pub fn part(&self, first: &str, second: &str) {
+    pub fn partition(&self, first: &str, second: &str) {
         let node_pair = sorted_pair(first, second);
         let mut state = self.state();
         for (_, client, server) in
@@ -167,7 +167,7 @@ impl Namespace {
     /// Returns a command that runs `inner` in this namespace.
     #[must_use]
     pub fn enter(self, inner: &Command) -> Command {
-        wrapped(
+        wrap_command(
             inner,
             &["nsenter", "-U", "-n", "--preserve-credentials", "-t", &self.0.to_string()],
         )
@@ -179,7 +179,8 @@ impl Namespace {
     }
 
     fn run_ip(self, commands: &str) {
-        finish(&mut self.enter(command("ip").args(["-batch", "-"])), commands.as_bytes()).ok();
+        run_to_exit(&mut self.enter(command("ip").args(["-batch", "-"])), commands.as_bytes())
+            .assert_ok();
     }
 }
 
@@ -188,7 +189,7 @@ impl Namespace {
 pub struct Bridge {
     /// The namespace and IP address of each host.
     pub hosts: Vec<(Namespace, String)>,
-    keepalive_processes: Vec<Running>,
+    keepalive_processes: Vec<BackgroundProcess>,
 }
 
 impl Bridge {
@@ -225,9 +226,11 @@ impl Bridge {
 
     /// Creates a namespace with `unshare`, and leaves a process in it to keep the namespace alive.
     fn create_namespace(&mut self, unshare: &mut Command, log: &Path) -> Namespace {
-        let process =
-            Running::start(unshare.args(["sh", "-c", "echo ready; exec sleep 3600"]), log);
-        until("there is a namespace", || process.log().contains("ready"), || process.log());
+        let process = BackgroundProcess::start(
+            unshare.args(["sh", "-c", "echo ready; exec sleep 3600"]),
+            log,
+        );
+        wait_until("there is a namespace", || process.log().contains("ready"), || process.log());
         let namespace = Namespace(process.id());
         self.keepalive_processes.push(process);
         namespace

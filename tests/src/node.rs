@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::backup::Backup;
+use crate::backup::BackupFixture;
 use crate::etcd::free_port;
-use crate::fleet::until;
-use crate::process::{Running, Said, run, wrapped};
+use crate::fleet::wait_until;
+use crate::process::{BackgroundProcess, CommandOutput, run, wrap_command};
 use crate::versions::EtcdVersion;
 
 /// An `etcdr node` process and its configuration. Dropping it kills etcdr and its etcd.
@@ -17,23 +17,27 @@ use crate::versions::EtcdVersion;
 pub struct Node {
     /// The name of the node and of its etcd member.
     pub name: String,
-    /// The configuration. Changes take effect only after [`Node::write`] saves them.
+    /// The configuration. Changes take effect only after [`Node::write_config`] saves them.
     pub config: Value,
     /// The client URL of the node's etcd.
-    pub client: String,
+    pub client_url: String,
     /// The port of the agent's HTTP server.
     pub port: u16,
     /// Environment variables for the process, in addition to those of the fixture.
     pub environment: Vec<(String, String)>,
     config_path: PathBuf,
     log_path: PathBuf,
-    process: Option<Running>,
+    process: Option<BackgroundProcess>,
 }
 
 impl Node {
     /// Configures one node per name, as the members of one cluster, without starting them.
     #[must_use]
-    pub fn fleet(fixture: &Backup, version: &EtcdVersion, names: &[&str]) -> Vec<Self> {
+    pub fn new_cluster(
+        fixture: &BackupFixture,
+        version: &EtcdVersion,
+        names: &[&str],
+    ) -> Vec<Self> {
         let peers: Vec<String> =
             names.iter().map(|_| format!("http://127.0.0.1:{}", free_port())).collect();
         let initial_cluster: Vec<String> =
@@ -46,7 +50,7 @@ impl Node {
     }
 
     fn new(
-        fixture: &Backup,
+        fixture: &BackupFixture,
         version: &EtcdVersion,
         name: &str,
         peer: &str,
@@ -87,9 +91,17 @@ impl Node {
         let log_path = PathBuf::from(fixture.path(&format!("{name}.log")));
         let name = name.to_owned();
         let environment = Vec::new();
-        let node =
-            Self { name, config, client, port, environment, config_path, log_path, process: None };
-        node.write();
+        let node = Self {
+            name,
+            config,
+            client_url: client,
+            port,
+            environment,
+            config_path,
+            log_path,
+            process: None,
+        };
+        node.write_config();
         node
     }
 
@@ -97,33 +109,33 @@ impl Node {
     ///
     /// # Panics
     /// Panics if the file cannot be written.
-    pub fn write(&self) {
+    pub fn write_config(&self) {
         let text = serde_json::to_vec_pretty(&self.config).expect("JSON, and so YAML");
         std::fs::write(&self.config_path, text).expect("a configuration file");
     }
 
     /// Starts etcdr, killing the previous etcdr process if there is one. A running etcd is not
     /// affected.
-    pub fn start(&mut self, fixture: &Backup) {
-        self.start_with(fixture, &[]);
+    pub fn start(&mut self, fixture: &BackupFixture) {
+        self.start_with_args(fixture, &[]);
     }
 
     /// Starts or restarts etcdr with additional arguments.
     ///
     /// # Panics
     /// Panics if the process cannot be started.
-    pub fn start_with(&mut self, fixture: &Backup, extra_args: &[&str]) {
+    pub fn start_with_args(&mut self, fixture: &BackupFixture, extra_args: &[&str]) {
         let command = self.command(fixture, extra_args);
         self.spawn(command);
     }
 
     /// Starts or restarts etcdr through the command `wrapper`.
-    pub fn start_by(&mut self, fixture: &Backup, wrapper: &[&str]) {
-        let command = wrapped(&self.command(fixture, &[]), wrapper);
+    pub fn start_wrapped(&mut self, fixture: &BackupFixture, wrapper: &[&str]) {
+        let command = wrap_command(&self.command(fixture, &[]), wrapper);
         self.spawn(command);
     }
 
-    fn command(&self, fixture: &Backup, extra_args: &[&str]) -> Command {
+    fn command(&self, fixture: &BackupFixture, extra_args: &[&str]) -> Command {
         let config_path = self.config_path.display().to_string();
         let mut command =
             fixture.command(&[&["node", "--config", &config_path], extra_args].concat());
@@ -136,14 +148,14 @@ impl Node {
 
     fn spawn(&mut self, mut command: Command) {
         self.process = None;
-        let earlier_log = self.said();
+        let earlier_log = self.log();
         std::fs::write(self.log_path.with_extension("old"), earlier_log).expect("a log file");
-        self.process = Some(Running::start(&mut command, &self.log_path));
+        self.process = Some(BackgroundProcess::start(&mut command, &self.log_path));
     }
 
     /// Runs an `etcdr node` subcommand with this node's configuration.
     #[must_use]
-    pub fn ask(&self, fixture: &Backup, args: &[&str]) -> Said {
+    pub fn run_subcommand(&self, fixture: &BackupFixture, args: &[&str]) -> CommandOutput {
         let config_path = self.config_path.display().to_string();
         fixture.run(&[&["node"], args, &["--config", &config_path]].concat())
     }
@@ -152,7 +164,7 @@ impl Node {
     ///
     /// # Panics
     /// Panics if the node has not been started.
-    pub fn process(&mut self) -> &mut Running {
+    pub fn process(&mut self) -> &mut BackgroundProcess {
         self.process.as_mut().expect("the node was started")
     }
 
@@ -165,14 +177,18 @@ impl Node {
     pub fn kill_etcd(&self) {
         if let Some(pid) = self.etcd_pid() {
             run(Path::new("/bin/kill"), &["-9".to_owned(), pid.to_string()]);
-            until("etcd is gone", || !Path::new(&format!("/proc/{pid}/exe")).exists(), String::new);
+            wait_until(
+                "etcd is gone",
+                || !Path::new(&format!("/proc/{pid}/exe")).exists(),
+                String::new,
+            );
         }
     }
 
     /// Returns the contents of the node's `status.json`, or null if the file is missing or invalid.
     #[must_use]
     pub fn status(&self) -> Value {
-        let file = self.state("status.json");
+        let file = self.state_file("status.json");
         std::fs::read(file)
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok())
@@ -189,20 +205,20 @@ impl Node {
 
     /// Waits until the node is in `phase` and the reason in its status contains `reason`.
     #[track_caller]
-    pub fn is(&self, phase: &str, reason: &str) {
+    pub fn wait_for_phase(&self, phase: &str, reason: &str) {
         let is_in_phase = || {
             let status = self.status();
             status["phase"] == phase
                 && status["why"].as_str().is_some_and(|text| text.contains(reason))
         };
-        until(&format!("{} is {phase}: {reason}", self.name), is_in_phase, || {
-            format!("{:#}\n{}", self.status(), self.said())
+        wait_until(&format!("{} is {phase}: {reason}", self.name), is_in_phase, || {
+            format!("{:#}\n{}", self.status(), self.log())
         });
     }
 
     /// Returns the path of a file in the node's state directory.
     #[must_use]
-    pub fn state(&self, name: &str) -> PathBuf {
+    pub fn state_file(&self, name: &str) -> PathBuf {
         Path::new(self.config["node"]["state_dir"].as_str().unwrap_or_default()).join(name)
     }
 
@@ -214,7 +230,7 @@ impl Node {
 
     /// Returns the combined output of etcdr and etcd, including earlier runs.
     #[must_use]
-    pub fn said(&self) -> String {
+    pub fn log(&self) -> String {
         let earlier_log =
             std::fs::read_to_string(self.log_path.with_extension("old")).unwrap_or_default();
         earlier_log + &std::fs::read_to_string(&self.log_path).unwrap_or_default()
@@ -226,7 +242,7 @@ impl Node {
     /// # Panics
     /// Panics if the handler is not installed in time.
     #[track_caller]
-    pub fn hears(&mut self) {
+    pub fn wait_for_signal_handler(&mut self) {
         /// The bit for SIGTERM in the `SigCgt` mask of `/proc/<pid>/status`.
         const SIGTERM_BIT: u64 = 1 << 14;
 
@@ -237,7 +253,7 @@ impl Node {
             u64::from_str_radix(mask.trim(), 16).ok()
         };
         let handles_sigterm = || caught_signals().is_some_and(|mask| mask & SIGTERM_BIT != 0);
-        until("etcdr hears signals", handles_sigterm, || self.said());
+        wait_until("etcdr hears signals", handles_sigterm, || self.log());
     }
 
     /// Stops etcdr and its etcd gracefully with SIGTERM.
@@ -246,10 +262,10 @@ impl Node {
     /// Panics if etcdr does not exit successfully in time.
     #[track_caller]
     pub fn stop(&mut self) {
-        self.hears();
+        self.wait_for_signal_handler();
         let mut process = self.process.take().expect("the node was started");
         process.signal("TERM");
-        assert_eq!(process.wait(), 0, "{}", self.said());
+        assert_eq!(process.wait(), 0, "{}", self.log());
     }
 }
 

@@ -8,7 +8,7 @@ use crate::etcd::Cluster;
 
 /// The keys, leases, users and roles of a cluster at one point in time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct State {
+pub struct ClusterContents {
     /// Every key with its value, lease, version, and create and mod revisions.
     pub keys: BTreeMap<String, Value>,
     /// Every lease with its granted TTL and its keys.
@@ -17,13 +17,13 @@ pub struct State {
     pub auth: BTreeMap<String, Value>,
 }
 
-impl State {
+impl ClusterContents {
     /// Reads the current contents of `cluster`.
     ///
     /// # Panics
     /// Panics if the cluster does not respond.
     #[must_use]
-    pub fn of(cluster: &Cluster) -> Self {
+    pub fn read(cluster: &Cluster) -> Self {
         Self {
             keys: keys_at(cluster, None),
             leases: read_leases(cluster),
@@ -78,7 +78,7 @@ fn describe_value(value: Option<&Value>) -> String {
 #[must_use]
 pub fn keys_at(cluster: &Cluster, revision: Option<i64>) -> BTreeMap<String, Value> {
     let revision_flag = format!("--rev={}", revision.unwrap_or(0));
-    let response = cluster.ask(&["get", "", "--prefix", &revision_flag]);
+    let response = cluster.ctl_json(&["get", "", "--prefix", &revision_flag]);
     let kvs = response["kvs"].as_array().cloned().unwrap_or_default();
     kvs.into_iter().map(|kv| (kv["key"].as_str().unwrap_or_default().to_owned(), kv)).collect()
 }
@@ -90,7 +90,7 @@ fn read_leases(cluster: &Cluster) -> BTreeMap<String, Value> {
 
     let mut leases = BTreeMap::new();
     for id in ids {
-        let mut lease = cluster.ask(&["lease", "timetolive", &id, "--keys"]);
+        let mut lease = cluster.ctl_json(&["lease", "timetolive", &id, "--keys"]);
         let mut keys = lease["keys"].as_array().cloned().unwrap_or_default();
         keys.sort_by_key(ToString::to_string);
         let granted = lease["granted-ttl"].take();
@@ -103,7 +103,7 @@ fn read_auth(cluster: &Cluster) -> BTreeMap<String, Value> {
     let mut entries = BTreeMap::new();
     for kind in ["user", "role"] {
         for name in cluster.ctl(&[kind, "list"]).lines() {
-            let mut response = cluster.ask(&[kind, "get", name]);
+            let mut response = cluster.ctl_json(&[kind, "get", name]);
             if let Some(map) = response.as_object_mut() {
                 map.remove("header");
             }

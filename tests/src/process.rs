@@ -14,7 +14,7 @@ pub const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The exit code and output of a finished process.
 #[derive(Clone)]
-pub struct Said {
+pub struct CommandOutput {
     /// The command line, for assertion messages.
     pub command: String,
     /// The exit code, or -1 if a signal terminated the process.
@@ -26,14 +26,14 @@ pub struct Said {
 }
 
 /// Prints the output as text rather than as bytes.
-impl fmt::Debug for Said {
+impl fmt::Debug for CommandOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { command, code, stderr, .. } = self;
         write!(f, "{command}\nexit code {code}\n{stderr}\n{}", self.stdout_text())
     }
 }
 
-impl Said {
+impl CommandOutput {
     /// Returns stdout as text.
     #[must_use]
     pub fn stdout_text(&self) -> String {
@@ -45,8 +45,8 @@ impl Said {
     /// # Panics
     /// Panics if the exit code is not 0.
     #[track_caller]
-    pub fn ok(self) -> Self {
-        self.ends_with(0)
+    pub fn assert_ok(self) -> Self {
+        self.assert_code(0)
     }
 
     /// Asserts that the process exited with `code`, and returns `self`.
@@ -54,7 +54,7 @@ impl Said {
     /// # Panics
     /// Panics if the exit code differs.
     #[track_caller]
-    pub fn ends_with(self, code: i32) -> Self {
+    pub fn assert_code(self, code: i32) -> Self {
         assert_eq!(
             self.code,
             code,
@@ -73,7 +73,7 @@ impl Said {
     /// # Panics
     /// Panics if stderr does not contain the text.
     #[track_caller]
-    pub fn saying(self, expected: &str) -> Self {
+    pub fn assert_stderr(self, expected: &str) -> Self {
         let unwrapped = self.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
             unwrapped.to_lowercase().contains(&expected.to_lowercase()),
@@ -89,9 +89,11 @@ impl Said {
     /// # Panics
     /// Panics if the report or stderr lacks the notice.
     #[track_caller]
-    pub fn with_notice(self, code: &str) -> Self {
+    pub fn assert_notice(self, code: &str) -> Self {
         let report = self.json();
-        self.saying(&notice(&report, code).split_whitespace().collect::<Vec<_>>().join(" "))
+        self.assert_stderr(
+            &notice_text(&report, code).split_whitespace().collect::<Vec<_>>().join(" "),
+        )
     }
 
     /// Parses stdout as JSON.
@@ -114,7 +116,7 @@ impl Said {
 /// # Panics
 /// Panics if there is no such notice.
 #[track_caller]
-pub fn notice<'a>(report: &'a serde_json::Value, code: &str) -> &'a str {
+pub fn notice_text<'a>(report: &'a serde_json::Value, code: &str) -> &'a str {
     let notices = report.get("plan").unwrap_or(report)["notices"].as_array();
     let matching = notices.into_iter().flatten().find(|notice| notice["code"] == code);
     let Some(matching) = matching else { panic!("no notice {code} in {report:#}") };
@@ -136,7 +138,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 /// Returns a command that runs `inner` through the command `wrapper`, with the same environment and
 /// working directory.
 #[must_use]
-pub fn wrapped(inner: &Command, wrapper: &[&str]) -> Command {
+pub fn wrap_command(inner: &Command, wrapper: &[&str]) -> Command {
     let (program, wrapper_args) = wrapper.split_first().expect("a program that starts it");
     let mut outer = command(program);
     outer.args(wrapper_args).arg(inner.get_program()).args(inner.get_args());
@@ -157,17 +159,17 @@ pub fn wrapped(inner: &Command, wrapper: &[&str]) -> Command {
 ///
 /// # Panics
 /// Panics if the program cannot be started or runs longer than [`PROCESS_TIMEOUT`].
-pub fn run<A: AsRef<OsStr>>(program: &Path, args: &[A]) -> Said {
+pub fn run<A: AsRef<OsStr>>(program: &Path, args: &[A]) -> CommandOutput {
     let mut command = command(program);
     command.args(args);
-    finish(&mut command, &[])
+    run_to_exit(&mut command, &[])
 }
 
 /// Runs `command` to completion with `input` on stdin.
 ///
 /// # Panics
 /// Panics if the command cannot be started or runs longer than [`PROCESS_TIMEOUT`].
-pub fn finish(command: &mut Command, input: &[u8]) -> Said {
+pub fn run_to_exit(command: &mut Command, input: &[u8]) -> CommandOutput {
     let command_line = format_command_line(command);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =
@@ -181,7 +183,7 @@ pub fn finish(command: &mut Command, input: &[u8]) -> Said {
     let stderr = spawn_reader(child.stderr.take().expect("stderr is piped"));
 
     let status = wait_with_timeout(&mut child, PROCESS_TIMEOUT);
-    let output = Said {
+    let output = CommandOutput {
         code: status.and_then(|status| status.code()).unwrap_or(-1),
         stdout: stdout.join().unwrap_or_default(),
         stderr: String::from_utf8_lossy(&stderr.join().unwrap_or_default()).into_owned(),
@@ -225,12 +227,12 @@ fn wait_with_timeout(child: &mut Child, timeout: Duration) -> Option<ExitStatus>
 
 /// A background process, which is killed when dropped.
 #[derive(Debug)]
-pub struct Running {
+pub struct BackgroundProcess {
     child: Child,
     log_path: PathBuf,
 }
 
-impl Running {
+impl BackgroundProcess {
     /// Starts `command` with stdout and stderr redirected to the file `log`.
     ///
     /// # Panics
@@ -248,7 +250,7 @@ impl Running {
     }
 
     /// Returns `true` if the process is still running.
-    pub fn alive(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
@@ -281,11 +283,11 @@ impl Running {
 
     /// Sends the signal `name`, such as `INT`, to the process.
     pub fn signal(&self, name: &str) {
-        run(Path::new("/bin/kill"), &[format!("-{name}"), self.id().to_string()]).ok();
+        run(Path::new("/bin/kill"), &[format!("-{name}"), self.id().to_string()]).assert_ok();
     }
 }
 
-impl Drop for Running {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         self.kill();
     }

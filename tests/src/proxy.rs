@@ -102,7 +102,7 @@ impl Proxy {
 
     /// Returns the number of bytes transferred so far, in both directions.
     #[must_use]
-    pub fn moved(&self) -> u64 {
+    pub fn bytes_transferred(&self) -> u64 {
         self.transferred.load(Ordering::Relaxed)
     }
 }

@@ -13,21 +13,21 @@ use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method, Response, StatusCode};
 use s3s::Body;
 
-use crate::silent_faults::Lies;
+use crate::silent_faults::FaultInjector;
 
 /// A rule that rejects matching requests with an error response of a real storage backend.
 #[derive(Debug, Clone)]
-pub struct Refusal {
+pub struct RejectionRule {
     /// The HTTP method to reject, or `None` for all methods.
     pub method: Option<Method>,
     /// The text that the path and query of a request must contain to be rejected.
-    pub part: &'static str,
+    pub uri_contains: &'static str,
     /// The HTTP status of the response.
     pub status: u16,
     /// The S3 error code, such as `AccessDenied`.
     pub code: &'static str,
     /// Additional XML elements for the response body.
-    pub more: &'static str,
+    pub extra_xml: &'static str,
 }
 
 /// The fault switches of a test S3 server. All are off by default.
@@ -36,9 +36,9 @@ pub struct Quirks {
     /// Ignores `If-None-Match`, so that conditional writes overwrite existing objects.
     pub ignores_condition: AtomicBool,
     /// Rejects requests that have an `If-None-Match` header.
-    pub refuses_condition: AtomicBool,
+    pub rejects_condition: AtomicBool,
     /// Omits snapshot manifests from listings, to simulate eventual consistency.
-    pub lists_late: AtomicBool,
+    pub hides_manifests: AtomicBool,
     /// Accepts requests but never responds, like a suspended process.
     pub is_frozen: AtomicBool,
     /// Blocks uploads of snapshot data until cleared. All other requests are served.
@@ -46,25 +46,25 @@ pub struct Quirks {
     /// The number of uploads that `blocks_images` has blocked.
     pub blocked_images: AtomicU64,
     /// The delay before each request is handled, in milliseconds.
-    pub delay: AtomicU64,
+    pub delay_ms: AtomicU64,
     /// The number of seconds to subtract from the modification times in listings.
-    pub clock_behind: AtomicI64,
+    pub clock_lag_seconds: AtomicI64,
     /// Rejects every second conditional write with a conflict.
-    pub conflicts: AtomicBool,
+    pub reports_conflicts: AtomicBool,
     /// Responds to every second write with an error after applying it, so that the client retries.
-    pub loses_answers: AtomicBool,
+    pub loses_responses: AtomicBool,
     /// Rejects writes without a checksum, like a bucket with a default Object Lock retention.
-    pub wants_checksum: AtomicBool,
+    pub requires_checksum: AtomicBool,
     /// Rejects writes that have a checksum.
-    pub refuses_checksum: AtomicBool,
+    pub rejects_checksum: AtomicBool,
     /// Responds with 403 instead of 404 for missing objects, as Ceph does if the policy allows
     /// listing only a prefix.
-    pub denies_absent: AtomicBool,
+    pub denies_missing_objects: AtomicBool,
     /// The version ID in responses, as in a versioned bucket. If empty, no version ID is sent.
-    pub version: Mutex<&'static str>,
-    rejection: Mutex<Option<Refusal>>,
+    pub version_id: Mutex<&'static str>,
+    rejection: Mutex<Option<RejectionRule>>,
     /// The injector for silent faults, such as acknowledged writes that are lost.
-    pub lies: Lies,
+    pub silent_faults: FaultInjector,
     /// A toggle that selects every second request for the faults that alternate.
     alternator: AtomicBool,
 }
@@ -74,7 +74,7 @@ impl Quirks {
     ///
     /// # Panics
     /// Panics if the lock is poisoned.
-    pub fn refuse(&self, rule: Option<Refusal>) {
+    pub fn set_rejection(&self, rule: Option<RejectionRule>) {
         *self.rejection.lock().expect("no panic before") = rule;
     }
 
@@ -95,13 +95,13 @@ impl Quirks {
     pub(crate) fn rewrite_listing(&self, listing: &str) -> String {
         const TAG: &str = "<LastModified>";
 
-        let listing = if self.lists_late.load(Ordering::Relaxed) {
+        let listing = if self.hides_manifests.load(Ordering::Relaxed) {
             without_manifests(listing)
         } else {
             listing.to_owned()
         };
 
-        let lag = TimeDelta::seconds(self.clock_behind.load(Ordering::Relaxed));
+        let lag = TimeDelta::seconds(self.clock_lag_seconds.load(Ordering::Relaxed));
         let mut parts = listing.split(TAG);
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |text, part| {
@@ -114,14 +114,14 @@ impl Quirks {
 
     /// Returns `true` if the response to a completed request should be replaced with an error.
     pub(crate) fn should_lose_response(&self, is_write: bool) -> bool {
-        let is_eligible = is_write && self.loses_answers.load(Ordering::Relaxed);
+        let is_eligible = is_write && self.loses_responses.load(Ordering::Relaxed);
         is_eligible && !self.alternator.fetch_xor(true, Ordering::Relaxed)
     }
 
     /// Replaces a 404 response with a 403 response if missing objects are to be denied.
     pub(crate) fn mask_not_found(&self, response: Response<Body>) -> Response<Body> {
         let is_missing = response.status() == StatusCode::NOT_FOUND;
-        if is_missing && self.denies_absent.load(Ordering::Relaxed) {
+        if is_missing && self.denies_missing_objects.load(Ordering::Relaxed) {
             error_response(403, "AccessDenied", "")
         } else {
             response
@@ -130,7 +130,7 @@ impl Quirks {
 
     /// Adds the version ID header of a versioned bucket, if a version ID is set.
     pub(crate) fn add_version_header(&self, response: &mut Response<Body>) {
-        let version = self.version.lock().map_or("", |version| *version);
+        let version = self.version_id.lock().map_or("", |version| *version);
         if !version.is_empty() {
             let value = HeaderValue::from_static(version);
             response.headers_mut().insert("x-amz-version-id", value);
@@ -151,23 +151,23 @@ impl Quirks {
         let has_checksum = headers.keys().any(|name| name.as_str().starts_with("x-amz-checksum"));
         let is_write = method == Method::PUT && !headers.contains_key("x-amz-copy-source");
 
-        if is_write && is_on(&self.wants_checksum) && !has_checksum {
+        if is_write && is_on(&self.requires_checksum) && !has_checksum {
             let message = "<Message>Content-MD5 OR x-amz-checksum- HTTP header is required for Put \
                            Object requests with Object Lock parameters</Message>";
             return Some(error_response(400, "InvalidRequest", message));
         }
-        if is_on(&self.refuses_checksum) && has_checksum {
+        if is_on(&self.rejects_checksum) && has_checksum {
             let message = "<Message>Unsupported header 'x-amz-checksum-sha256' received</Message>";
             return Some(error_response(400, "InvalidRequest", message));
         }
 
-        if is_conditional && is_on(&self.refuses_condition) {
+        if is_conditional && is_on(&self.rejects_condition) {
             let message = "<Message>A header you provided implies functionality that is not \
                            implemented</Message><Header>If-None-Match</Header>";
             return Some(error_response(501, "NotImplemented", message));
         }
         if is_conditional
-            && is_on(&self.conflicts)
+            && is_on(&self.reports_conflicts)
             && !self.alternator.fetch_xor(true, Ordering::Relaxed)
         {
             return Some(error_response(409, "ConditionalRequestConflict", ""));
@@ -180,8 +180,8 @@ impl Quirks {
         let rule = self.rejection.lock().ok()?.clone()?;
         let method_matches =
             rule.method.as_ref().is_none_or(|rejected_method| rejected_method == method);
-        (method_matches && target.contains(rule.part))
-            .then(|| error_response(rule.status, rule.code, rule.more))
+        (method_matches && target.contains(rule.uri_contains))
+            .then(|| error_response(rule.status, rule.code, rule.extra_xml))
     }
 }
 

@@ -25,24 +25,24 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio_rustls::TlsAcceptor;
 
-use crate::certs::Pair;
+use crate::certs::CertKeyPair;
 use crate::quirks::{Quirks, error_as_success, no_such_key};
-use crate::silent_faults::Lie;
+use crate::silent_faults::SilentFault;
 
 /// The name of the server's only bucket.
 pub const BUCKET: &str = "backups";
 
 /// A callback that receives a request's method and path, and returns a status to reject it with.
-pub type Rule = Arc<dyn Fn(&Method, &str) -> Option<StatusCode> + Send + Sync>;
+pub type RequestFilter = Arc<dyn Fn(&Method, &str) -> Option<StatusCode> + Send + Sync>;
 
 /// A running S3 server, which stops when dropped.
-pub struct S3 {
+pub struct S3Server {
     /// The server's address, such as `127.0.0.1:1234`.
     pub address: String,
     /// The switches that make the server misbehave.
     pub quirks: Arc<Quirks>,
     root: TempDir,
-    rule: Rule,
+    rule: RequestFilter,
     tls: Option<TlsAcceptor>,
     server_thread: Option<ServerThread>,
 }
@@ -53,13 +53,13 @@ struct ServerThread {
     thread: thread::JoinHandle<()>,
 }
 
-impl fmt::Debug for S3 {
+impl fmt::Debug for S3Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("S3").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
-impl S3 {
+impl S3Server {
     /// Starts a plain HTTP server that rejects no requests.
     #[must_use]
     pub fn start() -> Self {
@@ -72,7 +72,7 @@ impl S3 {
     /// # Panics
     /// Panics if the server cannot be started.
     #[must_use]
-    pub fn start_with(rule: Rule, tls: Option<&Pair>) -> Self {
+    pub fn start_with(rule: RequestFilter, tls: Option<&CertKeyPair>) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         std::fs::create_dir(root.path().join(BUCKET)).expect("a bucket");
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -128,7 +128,7 @@ impl S3 {
     ///
     /// # Panics
     /// Panics if another socket has taken the port.
-    pub fn start_again(&mut self) {
+    pub fn restart(&mut self) {
         self.stop();
         let listener = std::net::TcpListener::bind(&self.address).expect("the same port");
         self.spawn_server_thread(listener);
@@ -156,14 +156,14 @@ impl S3 {
 
     /// Returns the bucket's directory, which contains one file per object.
     #[must_use]
-    pub fn bucket(&self) -> PathBuf {
+    pub fn bucket_dir(&self) -> PathBuf {
         self.root.path().join(BUCKET)
     }
 
     /// Returns the files of multipart uploads that were neither completed nor aborted. The server
     /// keeps these files outside the bucket's directory.
     #[must_use]
-    pub fn unfinished(&self) -> Vec<String> {
+    pub fn unfinished_uploads(&self) -> Vec<String> {
         let mut files = crate::backup::files_under(self.root.path());
         files.retain(|name| name.starts_with(".upload"));
         files
@@ -171,14 +171,14 @@ impl S3 {
 
     /// Returns the keys of all objects in the bucket, excluding the server's metadata files.
     #[must_use]
-    pub fn objects(&self) -> Vec<String> {
-        let mut files = crate::backup::files_under(&self.bucket());
+    pub fn object_keys(&self) -> Vec<String> {
+        let mut files = crate::backup::files_under(&self.bucket_dir());
         files.retain(|name| !name.rsplit('/').next().is_some_and(|name| name.starts_with('.')));
         files
     }
 }
 
-impl Drop for S3 {
+impl Drop for S3Server {
     fn drop(&mut self) {
         // Do not join the thread, because a test's rule may be sleeping on it.
         if let Some(server_thread) = self.server_thread.take() {
@@ -198,7 +198,7 @@ fn build_service(root: PathBuf) -> S3Service {
     builder.build()
 }
 
-fn tls_acceptor(pair: &Pair) -> TlsAcceptor {
+fn tls_acceptor(pair: &CertKeyPair) -> TlsAcceptor {
     let chain = CertificateDer::pem_file_iter(&pair.cert).expect("a certificate file");
     let chain = chain.collect::<Result<Vec<_>, _>>().expect("certificates");
     let key = PrivateKeyDer::from_pem_file(&pair.key).expect("a key");
@@ -216,7 +216,7 @@ fn tls_acceptor(pair: &Pair) -> TlsAcceptor {
 /// The state needed to inject faults before and after the server handles a request.
 #[derive(Clone)]
 struct FaultLayer {
-    rule: Rule,
+    rule: RequestFilter,
     quirks: Arc<Quirks>,
     root: PathBuf,
     /// Serializes conditional writes. The underlying server checks the condition and writes in
@@ -262,7 +262,7 @@ where
                 std::future::pending::<()>().await;
             }
             faults.quirks.wait_while_blocked(request.method(), request.uri().path()).await;
-            let delay_ms = faults.quirks.delay.load(Ordering::Relaxed);
+            let delay_ms = faults.quirks.delay_ms.load(Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
 
             let conditions = ["if-none-match", "if-match"];
@@ -281,12 +281,12 @@ where
             }
 
             let is_write = method == Method::PUT;
-            let pending = faults.quirks.lies.begin_request(method, &target, &faults.root);
+            let pending = faults.quirks.silent_faults.begin_request(method, &target, &faults.root);
             let silent_fault = pending.injected_fault();
             let response = match (rejection_status, silent_fault) {
                 (Some(status), _) => error_response(status),
-                (None, Some(Lie::ErrorBody)) => return Ok(error_as_success()),
-                (None, Some(Lie::Deny)) => return Ok(no_such_key()),
+                (None, Some(SilentFault::ErrorBody)) => return Ok(error_as_success()),
+                (None, Some(SilentFault::Deny)) => return Ok(no_such_key()),
                 (None, _) if target.contains("list-type") => {
                     rewrite_listing(&faults.quirks, call_service(&service, request).await).await
                 }

@@ -16,7 +16,7 @@ use crate::backup::files_under;
 
 /// The type of a request to the storage backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Work {
+pub enum StoreOperation {
     /// Uploads or copies an object, or completes a multipart upload.
     Write,
     /// Deletes one or more objects.
@@ -29,7 +29,7 @@ pub enum Work {
 
 /// A way in which the storage backend misbehaves without reporting a server error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lie {
+pub enum SilentFault {
     /// A write is acknowledged, but the object is not stored.
     Swallow,
     /// A write is not stored, and the response has a success status but an error body.
@@ -50,7 +50,7 @@ pub enum Lie {
     Omit,
 }
 
-impl Lie {
+impl SilentFault {
     /// Every fault.
     pub const ALL: [Self; 9] = [
         Self::Swallow,
@@ -66,25 +66,25 @@ impl Lie {
 
     /// Returns the type of request that this fault affects.
     #[must_use]
-    pub const fn about(self) -> Work {
+    pub const fn operation(self) -> StoreOperation {
         match self {
-            Self::Swallow | Self::ErrorBody | Self::Truncate | Self::Flip => Work::Write,
-            Self::Keep => Work::Delete,
-            Self::Garble | Self::Halve | Self::Deny => Work::Read,
-            Self::Omit => Work::List,
+            Self::Swallow | Self::ErrorBody | Self::Truncate | Self::Flip => StoreOperation::Write,
+            Self::Keep => StoreOperation::Delete,
+            Self::Garble | Self::Halve | Self::Deny => StoreOperation::Read,
+            Self::Omit => StoreOperation::List,
         }
     }
 }
 
 /// A kind of object, identified by its directory and extension, such as `manifests/*.json`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Kind(String);
+pub struct StoredObjectKind(String);
 
-impl Kind {
+impl StoredObjectKind {
     /// Returns the kind of the object at `key`, which starts with the bucket and the repository
     /// prefix. Returns `None` for hidden files and names without an extension.
     #[must_use]
-    pub fn of(key: &str) -> Option<Self> {
+    pub fn from_key(key: &str) -> Option<Self> {
         let parts: Vec<_> = key.trim_start_matches('/').split('/').skip(2).collect();
         let (name, directories) = parts.split_last()?;
         let (_, extension) = name.split_once('.')?;
@@ -96,7 +96,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for StoredObjectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -104,30 +104,30 @@ impl fmt::Display for Kind {
 
 /// Injects one silent fault at a time, and records the requests that the server receives.
 #[derive(Debug, Default)]
-pub struct Lies {
+pub struct FaultInjector {
     /// The active fault, the kind of object that it affects, and the number of times it has fired.
-    active: Mutex<Option<(Lie, Kind, usize)>>,
+    active: Mutex<Option<(SilentFault, StoredObjectKind, usize)>>,
     /// The distinct combinations of request type and object kind that the server has received.
-    requests: Mutex<BTreeSet<(Work, Kind)>>,
+    requests: Mutex<BTreeSet<(StoreOperation, StoredObjectKind)>>,
 }
 
 /// A request in progress, with the state needed to apply a fault to it.
 pub(crate) struct PendingRequest<'a> {
-    injector: &'a Lies,
-    operation: Option<Work>,
-    kind: Option<Kind>,
+    injector: &'a FaultInjector,
+    operation: Option<StoreOperation>,
+    kind: Option<StoredObjectKind>,
     object_path: PathBuf,
     bucket_dir: PathBuf,
     /// For a deletion, the previous contents of the bucket, so that the deletion can be undone.
     objects_before: BTreeMap<String, Vec<u8>>,
 }
 
-impl Lies {
+impl FaultInjector {
     /// Starts injecting `fault` into requests for objects of this kind.
     ///
     /// # Panics
     /// Panics if the lock is poisoned.
-    pub fn tell(&self, fault: Lie, kind: &Kind) {
+    pub fn inject(&self, fault: SilentFault, kind: &StoredObjectKind) {
         *self.active.lock().expect("no panic before") = Some((fault, kind.clone(), 0));
     }
 
@@ -135,7 +135,7 @@ impl Lies {
     ///
     /// # Panics
     /// Panics if the lock is poisoned.
-    pub fn repent(&self) -> usize {
+    pub fn stop_injecting(&self) -> usize {
         self.active.lock().expect("no panic before").take().map_or(0, |(_, _, count)| count)
     }
 
@@ -143,20 +143,24 @@ impl Lies {
     ///
     /// # Panics
     /// Panics if the lock is poisoned.
-    pub fn asked(&self) -> BTreeSet<(Work, Kind)> {
+    pub fn take_requests(&self) -> BTreeSet<(StoreOperation, StoredObjectKind)> {
         std::mem::take(&mut *self.requests.lock().expect("no panic before"))
     }
 
-    fn record_request(&self, operation: Work, kind: Kind) {
+    fn record_request(&self, operation: StoreOperation, kind: StoredObjectKind) {
         self.requests.lock().expect("no panic before").insert((operation, kind));
     }
 
     /// Returns the active fault and counts it as fired, if it applies to this operation and kind.
-    fn fire_fault(&self, operation: Work, kind: &Kind) -> Option<Lie> {
+    fn fire_fault(
+        &self,
+        operation: StoreOperation,
+        kind: &StoredObjectKind,
+    ) -> Option<SilentFault> {
         let mut active = self.active.lock().expect("no panic before");
         let (fault, affected_kind, count) = active.as_mut()?;
 
-        let applies = fault.about() == operation && affected_kind == kind;
+        let applies = fault.operation() == operation && affected_kind == kind;
         *count += usize::from(applies);
         applies.then_some(*fault)
     }
@@ -174,21 +178,22 @@ impl Lies {
 
         let operation = match *method {
             _ if query.contains("uploads") => None,
-            Method::PUT => Some(Work::Write),
-            Method::POST if query.contains("uploadId") => Some(Work::Write),
+            Method::PUT => Some(StoreOperation::Write),
+            Method::POST if query.contains("uploadId") => Some(StoreOperation::Write),
             Method::DELETE if query.contains("uploadId") => None,
-            Method::DELETE | Method::POST => Some(Work::Delete),
-            _ if query.contains("list-type") => Some(Work::List),
-            _ => Some(Work::Read),
+            Method::DELETE | Method::POST => Some(StoreOperation::Delete),
+            _ if query.contains("list-type") => Some(StoreOperation::List),
+            _ => Some(StoreOperation::Read),
         };
 
-        let kind = Kind::of(path).filter(|_| !matches!(operation, Some(Work::Delete | Work::List)));
+        let kind = StoredObjectKind::from_key(path)
+            .filter(|_| !matches!(operation, Some(StoreOperation::Delete | StoreOperation::List)));
         if let (Some(operation), Some(kind)) = (operation, &kind) {
             self.record_request(operation, kind.clone());
         }
 
         let bucket_dir = root.join(path.split('/').next().unwrap_or_default());
-        let objects_before = if operation == Some(Work::Delete) {
+        let objects_before = if operation == Some(StoreOperation::Delete) {
             read_all_objects(&bucket_dir)
         } else {
             BTreeMap::new()
@@ -211,7 +216,7 @@ fn read_all_objects(bucket_dir: &Path) -> BTreeMap<String, Vec<u8>> {
 
 impl PendingRequest<'_> {
     /// Returns the fault for a read or write. This is known before the server handles the request.
-    pub(crate) fn injected_fault(&self) -> Option<Lie> {
+    pub(crate) fn injected_fault(&self) -> Option<SilentFault> {
         self.injector.fire_fault(self.operation?, self.kind.as_ref()?)
     }
 
@@ -219,7 +224,7 @@ impl PendingRequest<'_> {
     /// or the response.
     pub(crate) async fn apply_fault(
         self,
-        fault: Option<Lie>,
+        fault: Option<SilentFault>,
         response: Response<Body>,
     ) -> Response<Body> {
         if !response.status().is_success() {
@@ -227,27 +232,29 @@ impl PendingRequest<'_> {
         }
 
         match (self.operation, fault) {
-            (Some(Work::Write), Some(fault)) => {
+            (Some(StoreOperation::Write), Some(fault)) => {
                 // Ignore errors: during a multipart upload, the object does not exist yet.
                 let _ = corrupt_object(fault, &self.object_path);
                 response
             }
-            (Some(Work::Delete), _) => {
+            (Some(StoreOperation::Delete), _) => {
                 self.undo_deletions();
                 response
             }
-            (Some(Work::Read), Some(fault)) => {
+            (Some(StoreOperation::Read), Some(fault)) => {
                 map_body(response, |mut bytes| {
                     let half = bytes.len() / 2;
                     match fault {
-                        Lie::Halve => bytes.truncate(half),
+                        SilentFault::Halve => bytes.truncate(half),
                         _ => bytes.iter_mut().skip(half).take(1).for_each(|byte| *byte ^= 1),
                     }
                     bytes
                 })
                 .await
             }
-            (Some(Work::List), _) => map_body(response, |bytes| self.filter_listing(bytes)).await,
+            (Some(StoreOperation::List), _) => {
+                map_body(response, |bytes| self.filter_listing(bytes)).await
+            }
             _ => response,
         }
     }
@@ -256,12 +263,14 @@ impl PendingRequest<'_> {
     fn undo_deletions(&self) {
         for (key, bytes) in &self.objects_before {
             let file = self.bucket_dir.join(key);
-            let Some(kind) = Kind::of(&format!("bucket/{key}")).filter(|_| !file.exists()) else {
+            let Some(kind) =
+                StoredObjectKind::from_key(&format!("bucket/{key}")).filter(|_| !file.exists())
+            else {
                 continue;
             };
 
-            self.injector.record_request(Work::Delete, kind.clone());
-            if self.injector.fire_fault(Work::Delete, &kind).is_some() {
+            self.injector.record_request(StoreOperation::Delete, kind.clone());
+            if self.injector.fire_fault(StoreOperation::Delete, &kind).is_some() {
                 std::fs::write(file, bytes).expect("the object again");
             }
         }
@@ -275,12 +284,14 @@ impl PendingRequest<'_> {
         for part in parts {
             let (entry, rest) = part.split_once("</Contents>").expect("the end of an entry");
             let key = entry.split("<Key>").nth(1).and_then(|key| key.split('<').next());
-            let kind = key.and_then(|key| Kind::of(&format!("bucket/{key}")));
+            let kind = key.and_then(|key| StoredObjectKind::from_key(&format!("bucket/{key}")));
 
             if let Some(kind) = &kind {
-                self.injector.record_request(Work::List, kind.clone());
+                self.injector.record_request(StoreOperation::List, kind.clone());
             }
-            if kind.is_none_or(|kind| self.injector.fire_fault(Work::List, &kind).is_none()) {
+            if kind
+                .is_none_or(|kind| self.injector.fire_fault(StoreOperation::List, &kind).is_none())
+            {
                 listing.push_str(&format!("<Contents>{entry}</Contents>"));
             }
             listing.push_str(rest);
@@ -290,11 +301,11 @@ impl PendingRequest<'_> {
 }
 
 /// Applies a write fault to the file of a newly written object.
-fn corrupt_object(fault: Lie, object_path: &Path) -> std::io::Result<()> {
+fn corrupt_object(fault: SilentFault, object_path: &Path) -> std::io::Result<()> {
     let mut bytes = std::fs::read(object_path)?;
     match fault {
-        Lie::Truncate => bytes.truncate(bytes.len() / 2),
-        Lie::Flip => bytes.last_mut().into_iter().for_each(|byte| *byte ^= 1),
+        SilentFault::Truncate => bytes.truncate(bytes.len() / 2),
+        SilentFault::Flip => bytes.last_mut().into_iter().for_each(|byte| *byte ^= 1),
         _ => return std::fs::remove_file(object_path),
     }
     std::fs::write(object_path, bytes)

@@ -5,34 +5,34 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::etcd::Cluster;
-use crate::oracle::State;
+use crate::oracle::ClusterContents;
 use crate::versions::EtcdVersion;
-use crate::workload::{self, Load};
+use crate::workload::{self, WorkloadSummary};
 
 /// A snapshot file saved by `etcdctl snapshot save`, and the contents of its source cluster.
 #[derive(Debug, Clone)]
-pub struct Source {
+pub struct SourceSnapshot {
     /// The path of the snapshot file.
     pub file: PathBuf,
     /// The path of a copy of `member/snap/db`, taken after the member was killed.
-    pub raw: PathBuf,
+    pub raw_db: PathBuf,
     /// The contents of the cluster at the time of the snapshot.
-    pub state: State,
+    pub contents: ClusterContents,
     /// The final revision and the compact revision of the workload.
-    pub load: Load,
+    pub workload: WorkloadSummary,
     /// The HashKV that the live member reported at the final revision, and its compact revision.
-    pub hash: (u64, i64),
+    pub hash_kv: (u64, i64),
 }
 
-impl Source {
+impl SourceSnapshot {
     /// Returns the snapshot for an etcd version, creating it on first use. All tests in a test
     /// binary share the result.
     ///
     /// # Panics
     /// Panics if an etcd request fails.
     #[must_use]
-    pub fn of(version: &EtcdVersion) -> Arc<Self> {
-        static CACHE: OnceLock<Mutex<BTreeMap<String, Arc<Source>>>> = OnceLock::new();
+    pub fn for_version(version: &EtcdVersion) -> Arc<Self> {
+        static CACHE: OnceLock<Mutex<BTreeMap<String, Arc<SourceSnapshot>>>> = OnceLock::new();
 
         let cache = CACHE.get_or_init(Mutex::default);
         // Ignore poisoning, so that a test that panicked here does not fail the other tests.
@@ -52,7 +52,7 @@ impl Source {
     }
 }
 
-fn create_snapshot(version: &EtcdVersion) -> Source {
+fn create_snapshot(version: &EtcdVersion) -> SourceSnapshot {
     // The snapshot is shared by the whole process and never dropped, so it cannot use a temporary
     // directory. Each test binary has a directory under `.cache/tests` that the next run replaces.
     let current_exe = std::env::current_exe().expect("the path of this test");
@@ -72,12 +72,12 @@ fn create_snapshot(version: &EtcdVersion) -> Source {
     let file = dir.join("snapshot.db");
     cluster.ctl(&["snapshot", "save", &file.display().to_string()]);
     let hash = cluster.hash_kv(load.revision)[0];
-    let state = State::of(&cluster);
+    let state = ClusterContents::read(&cluster);
 
     let data_dir = cluster.members[0].data_dir.clone();
     cluster.kill();
     let raw = dir.join("raw.db");
     std::fs::copy(data_dir.join("member/snap/db"), &raw).expect("a copy of the database");
     drop(std::fs::remove_dir_all(data_dir));
-    Source { file, raw, state, load, hash }
+    SourceSnapshot { file, raw_db: raw, contents: state, workload: load, hash_kv: hash }
 }

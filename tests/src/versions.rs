@@ -37,7 +37,7 @@ impl EtcdVersion {
     /// Returns the path of the tool that restores snapshots: `etcdutl`, or `etcdctl` in versions
     /// without `etcdutl`.
     #[must_use]
-    pub fn restorer(&self) -> PathBuf {
+    pub fn restore_tool(&self) -> PathBuf {
         let etcdutl = self.tool("etcdutl");
         if etcdutl.exists() { etcdutl } else { self.tool("etcdctl") }
     }

@@ -46,11 +46,11 @@ impl Rng {
 
 /// The revisions of a cluster after a workload has run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Load {
+pub struct WorkloadSummary {
     /// The final revision.
     pub revision: i64,
     /// The revision at which the workload compacted the cluster.
-    pub compacted: i64,
+    pub compact_revision: i64,
 }
 
 const RESOURCE_KINDS: [&str; 5] = ["pods", "configmaps", "secrets", "events", "leases"];
@@ -59,7 +59,7 @@ const RESOURCE_KINDS: [&str; 5] = ["pods", "configmaps", "secrets", "events", "l
 ///
 /// # Panics
 /// Panics if an etcd request fails.
-pub fn write(cluster: &Cluster, seed: u64, transactions: usize) -> Load {
+pub fn write(cluster: &Cluster, seed: u64, transactions: usize) -> WorkloadSummary {
     let mut rng = Rng(seed);
     let leases: Vec<String> = (0..3).map(|n| grant_lease(cluster, 3600 + n * 600)).collect();
 
@@ -74,11 +74,11 @@ pub fn write(cluster: &Cluster, seed: u64, transactions: usize) -> Load {
 
     // Add edge cases: a binary value that spans many pages, an empty value, and a deletion as the
     // last write.
-    cluster.ctl_with(&["put", "/registry/big"], &rng.bytes(300_000));
+    cluster.ctl_with_stdin(&["put", "/registry/big"], &rng.bytes(300_000));
     cluster.ctl(&["put", "/registry/empty", ""]);
     cluster.ctl(&["put", "/registry/gone", "x"]);
     cluster.ctl(&["del", "/registry/gone"]);
-    Load { revision: cluster.revision(), compacted }
+    WorkloadSummary { revision: cluster.revision(), compact_revision: compacted }
 }
 
 fn grant_lease(cluster: &Cluster, ttl_seconds: u32) -> String {
@@ -109,7 +109,7 @@ fn write_random_transaction(cluster: &Cluster, rng: &mut Rng, leases: &[String])
     }
 
     operations.push_str("\n\n");
-    cluster.ctl_with(&["txn"], operations.as_bytes());
+    cluster.ctl_with_stdin(&["txn"], operations.as_bytes());
 }
 
 /// Generates a value that is mostly repetitive and partly random, like a Kubernetes object. The
@@ -156,13 +156,14 @@ pub fn enable_auth(cluster: &mut Cluster) {
 pub fn write_bulk(cluster: &Cluster, seed: u64, count: usize) {
     let mut rng = Rng(seed);
     for number in 0..count {
-        cluster.ctl_with(&["put", &format!("/registry/bulk/{number:04}")], &rng.bytes(1 << 20));
+        cluster
+            .ctl_with_stdin(&["put", &format!("/registry/bulk/{number:04}")], &rng.bytes(1 << 20));
     }
 }
 
 /// Connects to the endpoint that `attempt` selects in round-robin order. Returns `None` if that
 /// member does not respond.
-pub async fn any_client(endpoints: &[String], attempt: usize) -> Option<Client> {
+pub async fn connect_round_robin(endpoints: &[String], attempt: usize) -> Option<Client> {
     let mut options = ConnectOptions::new(&endpoints[attempt % endpoints.len()]);
     options.command_timeout = Duration::from_secs(2);
     options.dial_timeout = Duration::from_millis(500);
@@ -214,7 +215,7 @@ async fn write_until_stopped(endpoints: &[String], interval: Duration, stop: &At
     while !stop.load(Ordering::Relaxed) {
         ticker.tick().await;
         attempt += 1;
-        let Some(client) = any_client(endpoints, attempt).await else { continue };
+        let Some(client) = connect_round_robin(endpoints, attempt).await else { continue };
 
         let writer = client.writer();
         let mut is_reachable = true;

@@ -17,10 +17,10 @@ use etcdr_restore_engine::scan::{View, hash_kv_with};
 use etcdr_restore_engine::semantic::examine;
 use etcdr_restore_engine::status;
 use etcdr_schemas::report::Severity;
-use etcdr_schemas::{Hidden, Revision};
+use etcdr_schemas::{NoProgress, Revision};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::oracle::keys_at;
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::rounds;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, versions};
@@ -66,7 +66,7 @@ fn write_random_history(cluster: &Cluster, rng: &mut Rng) {
             4 => drop(cluster.ctl(&["del", "--prefix", &format!("/r/{}", rng.below(4))])),
             5 => {
                 let size = rng.below(9000);
-                cluster.ctl_with(&["put", &random_key(rng)], &rng.bytes(size));
+                cluster.ctl_with_stdin(&["put", &random_key(rng)], &rng.bytes(size));
             }
             _ => write_random_transaction(cluster, rng, &leases),
         }
@@ -117,7 +117,7 @@ fn write_random_transaction(cluster: &Cluster, rng: &mut Rng, leases: &[String])
     }
 
     operations.push_str("\n\n");
-    cluster.ctl_with(&["txn"], operations.as_bytes());
+    cluster.ctl_with_stdin(&["txn"], operations.as_bytes());
 }
 
 fn open_db(file: &Path) -> Db<LocalFile> {
@@ -233,15 +233,15 @@ fn compare_status(file: &Path, context: &str) {
 }
 
 fn status_from_etcd_tool(version: &EtcdVersion, file: &Path) -> Value {
-    let tool: PathBuf = version.restorer();
+    let tool: PathBuf = version.restore_tool();
     let mut tool = command(tool);
     tool.env("ETCDCTL_API", "3").args(["snapshot", "status", "-w", "json"]).arg(file);
-    finish(&mut tool, &[]).ok().json()
+    run_to_exit(&mut tool, &[]).assert_ok().json()
 }
 
 /// Asserts that the engine's checks find no problem in a snapshot of a healthy cluster.
 fn assert_no_findings(file: &Path, context: &str) {
-    let examined = examine(LocalFile::open(file).unwrap(), None, 2, &Hidden).unwrap();
+    let examined = examine(LocalFile::open(file).unwrap(), None, 2, &NoProgress).unwrap();
     assert_eq!(examined.structure.findings, [], "{context}");
     let semantic = examined.semantic.unwrap();
     let problems: Vec<_> =

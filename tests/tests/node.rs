@@ -320,7 +320,7 @@ async fn tls_requires_the_right_ca_and_host_name(version: &EtcdVersion) {
 
     // An endpoint without a scheme uses TLS if a CA is configured.
     let port = valid.endpoint.rsplit(':').next().unwrap().to_owned();
-    let by_host_name = valid.at(format!("localhost:{port}"));
+    let by_host_name = valid.with_endpoint(format!("localhost:{port}"));
     assert!(Client::connect(&by_host_name).await.unwrap().status().await.is_ok());
 
     let wrong_ca = ConnectOptions { cacert: Some(certs.wrong_ca.clone()), ..valid.clone() };
@@ -328,15 +328,15 @@ async fn tls_requires_the_right_ca_and_host_name(version: &EtcdVersion) {
     let system_roots = ConnectOptions { cacert: None, ..valid.clone() };
     assert_eq!(tls_fault(&system_roots).await, TlsFault::UnknownIssuer);
 
-    let other_name = valid.at(format!("https://127.0.0.2:{port}"));
+    let other_name = valid.with_endpoint(format!("https://127.0.0.2:{port}"));
     // etcd listens only on 127.0.0.1, so a forwarder provides an address that the certificate
     // lacks.
     let proxied = start_forwarder("127.0.0.2", &port)
         .await
-        .map(|address| valid.at(format!("https://{address}")));
+        .map(|address| valid.with_endpoint(format!("https://{address}")));
     assert_eq!(tls_fault(&proxied.unwrap_or(other_name)).await, TlsFault::NameMismatch);
 
-    let plaintext = valid.at(format!("http://127.0.0.1:{port}"));
+    let plaintext = valid.with_endpoint(format!("http://127.0.0.1:{port}"));
     let error = connection_error(&plaintext).await;
     assert!(
         matches!(error, Error::Lost { .. }) && error.diagnosis().next.contains("https://"),
@@ -389,8 +389,8 @@ async fn mutual_tls_requires_a_valid_client_certificate(version: &EtcdVersion) {
     assert_eq!(tls_fault(&no_cert).await, TlsFault::ClientCertificateMissing);
 
     let expired = ConnectOptions {
-        cert: Some(certs.expired.cert.clone()),
-        key: Some(certs.expired.key.clone()),
+        cert: Some(certs.expired_client.cert.clone()),
+        key: Some(certs.expired_client.key.clone()),
         ..valid.clone()
     };
     assert_eq!(tls_fault(&expired).await, TlsFault::ClientCertificateRefused);
@@ -495,7 +495,7 @@ async fn only_root_can_take_snapshots_with_authentication(version: &EtcdVersion)
         Client::connect(&as_user("root", "wrong")).await.unwrap_err(),
         Client::connect(&as_user("nobody", "wrong")).await.unwrap_err(),
     ] {
-        assert!(error.is_about_identity() && error.is_permanent(), "{error}");
+        assert!(error.is_auth_error() && error.is_permanent(), "{error}");
     }
 
     // A restart invalidates etcd's simple tokens, so the client must log in again.

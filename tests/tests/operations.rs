@@ -14,7 +14,7 @@ use std::sync::Arc;
 use chrono::{DateTime, Duration, Utc};
 use etcdr_node::ConnectOptions;
 use etcdr_operations::audit::{self, AuditRequest, Budget, Limits, Stop};
-use etcdr_operations::capture::{self, AgreementPolicy, Always, SaveRequest};
+use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_operations::export::{self, Destination};
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::prune::{self, Mode, Rules};
@@ -34,7 +34,7 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{AuditVerdict, Checked, Level};
 use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Hidden, Progress};
+use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoProgress, Progress};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
@@ -49,7 +49,7 @@ fn now() -> DateTime<Utc> {
 }
 
 fn no_progress() -> Arc<dyn Progress> {
-    Arc::new(Hidden)
+    Arc::new(NoProgress)
 }
 
 fn repository_info(recipient: String) -> RepositoryInfo {
@@ -205,7 +205,7 @@ async fn snapshot_and_file_restore_to_the_same_result() {
     let manifest = fixture.import().await;
     let RepositoryFixture { repository, identities, cluster, latest } = &fixture;
 
-    let memory = Memory::of(&Settings::default());
+    let memory = Memory::from_settings(&Settings::default());
     let by_name = restore::open_snapshot(repository, cluster, latest, identities, &memory, now())
         .await
         .unwrap();
@@ -265,7 +265,7 @@ async fn prune_requires_a_rule_and_keeps_the_newest_snapshot() {
 
     let dry_run_prune = async |keep_last| {
         let policy = Retention { keep_last, ..Retention::default() };
-        let memory = Memory::of(&Settings::default());
+        let memory = Memory::from_settings(&Settings::default());
         let grace = Span::days(1);
         let changes = Span::days(7);
         let rules = Rules { retention: &policy, grace, changes };
@@ -297,15 +297,16 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         files: Vec::new(),
         trigger: None,
         pace: None,
-        agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
+        agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
-    let saved = capture::save(repository, request, &now, &no_progress(), &Always).await.unwrap();
+    let saved =
+        capture::save(repository, request, &now, &no_progress(), &AlwaysCommit).await.unwrap();
     let manifest = &saved.first().unwrap().manifest;
     assert_eq!(manifest.revision.0, live.revision());
 
     let request = AuditRequest {
         recipients: etcdr_operations::trust::TrustedRecipients::default(),
-        memory: Memory::of(&Settings::default()),
+        memory: Memory::from_settings(&Settings::default()),
         cluster: cluster.clone(),
         selection: audit::Selection { level: Some(Level::Semantic), ..audit::Selection::default() },
         resume: false,

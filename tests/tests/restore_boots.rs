@@ -20,12 +20,12 @@ use etcdr_restore_engine::plan::{self, Bump, RestoreOptions, RestoreRequest, Sel
 use etcdr_restore_engine::restore::restore_on;
 use etcdr_restore_engine::{Error, check, stream};
 use etcdr_schemas::report::{RestoreReceipt, Severity};
-use etcdr_schemas::{Hidden, TargetVersion};
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt, free_port, initial_cluster};
-use etcdr_tests::fleet::until;
-use etcdr_tests::oracle::State;
-use etcdr_tests::process::{Running, Said, command, finish};
-use etcdr_tests::source::Source;
+use etcdr_schemas::{NoProgress, TargetVersion};
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port, initial_cluster};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::oracle::ClusterContents;
+use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, versions};
 use etcdr_tests::workload;
@@ -37,16 +37,16 @@ fn now() -> DateTime<Utc> {
 
 /// Returns a request that restores `file` for the `targets` among `members`, without a revision
 /// bump.
-fn restore_request(file: &Path, members: &[MemberAt], targets: &[MemberAt]) -> RestoreRequest {
+fn restore_request(file: &Path, members: &[TestMember], targets: &[TestMember]) -> RestoreRequest {
     let image = LocalFile::open(file).unwrap();
-    let target = |member: &MemberAt| Target {
+    let target = |member: &TestMember| Target {
         name: member.name.clone(),
         data_dir: member.data_dir.clone(),
         wal_dir: member.wal_dir.clone(),
         advertise: None,
     };
 
-    let source = stream::Source::inspect("file".into(), image, None, false).unwrap();
+    let source = stream::RestoreSource::inspect("file".into(), image, None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
         initial_cluster: InitialCluster::parse(&initial_cluster(members)).unwrap(),
@@ -68,12 +68,12 @@ fn run_restore(disk: &Disk, file: &Path, request: RestoreRequest) -> Result<Rest
     let bytes = fs::read(file).unwrap();
     let chunks: Vec<_> = bytes.chunks(1 << 16).map(Bytes::copy_from_slice).collect();
     let chunks = chunks.into_iter().map(io::Result::Ok);
-    restore_on(disk, &plan::plan(request).unwrap(), chunks, &now, &Hidden)
+    restore_on(disk, &plan::plan(request).unwrap(), chunks, &now, &NoProgress)
 }
 
 fn restore_for_version(
     file: &Path,
-    members: &[MemberAt],
+    members: &[TestMember],
     version: TargetVersion,
 ) -> RestoreReceipt {
     let mut request = restore_request(file, members, members);
@@ -84,24 +84,33 @@ fn restore_for_version(
 /// Starts etcd on a member's data directory, without waiting for it to become ready.
 fn spawn_etcd(
     version: &EtcdVersion,
-    member: &MemberAt,
-    members: &[MemberAt],
+    member: &TestMember,
+    members: &[TestMember],
     extra_args: &[&str],
 ) -> EtcdProcess {
     let client = format!("http://127.0.0.1:{}", free_port());
     let mut etcd = command(version.tool("etcd"));
     etcd.args(["--name", &member.name, "--initial-cluster", &initial_cluster(members)]);
     etcd.arg("--data-dir").arg(&member.data_dir).arg("--unsafe-no-fsync");
-    etcd.args(["--listen-peer-urls", &member.peer, "--initial-advertise-peer-urls", &member.peer]);
+    etcd.args([
+        "--listen-peer-urls",
+        &member.peer_url,
+        "--initial-advertise-peer-urls",
+        &member.peer_url,
+    ]);
     etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     etcd.args(extra_args);
     let log = member.data_dir.with_extension("log");
-    EtcdProcess { process: Running::start(&mut etcd, &log), client, version: version.clone() }
+    EtcdProcess {
+        process: BackgroundProcess::start(&mut etcd, &log),
+        client,
+        version: version.clone(),
+    }
 }
 
 /// An etcd process that may not be ready to serve requests.
 struct EtcdProcess {
-    process: Running,
+    process: BackgroundProcess,
     client: String,
     version: EtcdVersion,
 }
@@ -114,10 +123,10 @@ impl EtcdProcess {
         (output.code == 0).then(|| output.stdout_text())
     }
 
-    fn ctl(&self, args: &[&str]) -> Said {
+    fn ctl(&self, args: &[&str]) -> CommandOutput {
         let mut ctl = command(self.version.tool("etcdctl"));
         ctl.env("ETCDCTL_API", "3").args(["--endpoints", &self.client]).args(args);
-        finish(&mut ctl, &[])
+        run_to_exit(&mut ctl, &[])
     }
 
     /// Polls `condition`, and fails the test if etcd exits or the wait times out.
@@ -125,7 +134,7 @@ impl EtcdProcess {
         let start = Instant::now();
         while !condition(self) {
             let can_keep_waiting =
-                self.process.alive() && start.elapsed() < Duration::from_secs(60);
+                self.process.is_running() && start.elapsed() < Duration::from_secs(60);
             assert!(can_keep_waiting, "{description}:\n{}", self.process.log());
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -136,10 +145,10 @@ impl EtcdProcess {
 /// back. That etcd waits for the lock with the old database open, and would replay the new WAL over
 /// it.
 fn restore_rolls_back_if_etcd_starts_during_the_swap(version: &EtcdVersion) {
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let dir = TempDir::new().unwrap();
-    let member = MemberAt::new("m", dir.path().join("m"));
-    let old = Cluster::boot(version, vec![member.clone()], Extra::default());
+    let member = TestMember::new("m", dir.path().join("m"));
+    let old = Cluster::from_members(version, vec![member.clone()], ClusterSettings::default());
     old.ctl(&["put", "/only/here", "1"]);
     drop(old);
 
@@ -186,12 +195,12 @@ test_each_version!(restore_rolls_back_if_etcd_starts_during_the_swap);
 #[ignore = "extended: needs several etcd versions"]
 fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
     for version in versions() {
-        let source = Source::of(version);
+        let source = SourceSnapshot::for_version(version);
         let dir = TempDir::new().unwrap();
         let other_snapshot = dir.path().join("other.db");
-        let bytes = fs::read(&Source::of(another_version(version)).file).unwrap();
+        let bytes = fs::read(&SourceSnapshot::for_version(another_version(version)).file).unwrap();
         fs::write(&other_snapshot, bytes).unwrap();
-        let members = ["a", "b"].map(|name| MemberAt::new(name, dir.path().join(name)));
+        let members = ["a", "b"].map(|name| TestMember::new(name, dir.path().join(name)));
         let restore_member = |file: &Path, index: usize| {
             let request = restore_request(file, &members, &members[index..=index]);
             run_restore(&Disk::default(), file, request).unwrap().plan.cluster_id
@@ -205,7 +214,7 @@ fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
         let has_rejected =
             |etcd: &EtcdProcess| etcd.process.log().to_lowercase().contains("id mismatch");
         let logs = || servers.iter().map(|etcd| etcd.process.log()).collect::<String>();
-        until("each rejects the other", || servers.iter().all(has_rejected), logs);
+        wait_until("each rejects the other", || servers.iter().all(has_rejected), logs);
 
         for etcd in &servers {
             assert_eq!(etcd.get("any"), None, "{version:?} has a leader");
@@ -217,9 +226,9 @@ fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
         // Restore the second member again, from the same snapshot as the first.
         fs::remove_dir_all(&members[1].data_dir).unwrap();
         assert_eq!(restore_member(&source.file, 1), cluster_ids[0]);
-        let cluster = Cluster::boot(version, members.to_vec(), Extra::default());
-        let hashes = cluster.hash_kv(source.load.revision);
-        assert_eq!(hashes, [source.hash, source.hash], "{version:?}");
+        let cluster = Cluster::from_members(version, members.to_vec(), ClusterSettings::default());
+        let hashes = cluster.hash_kv(source.workload.revision);
+        assert_eq!(hashes, [source.hash_kv, source.hash_kv], "{version:?}");
     }
 }
 
@@ -229,9 +238,9 @@ fn another_version(version: &EtcdVersion) -> &'static EtcdVersion {
 
 /// etcdr derives IDs differently from etcd, which must not affect later membership changes.
 fn restored_cluster_supports_member_add_and_force_new_cluster(version: &EtcdVersion) {
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let dir = TempDir::new().unwrap();
-    let [first, second] = ["a", "b"].map(|name| MemberAt::new(name, dir.path().join(name)));
+    let [first, second] = ["a", "b"].map(|name| TestMember::new(name, dir.path().join(name)));
     let only_first = std::slice::from_ref(&first);
     run_restore(
         &Disk::default(),
@@ -243,7 +252,7 @@ fn restored_cluster_supports_member_add_and_force_new_cluster(version: &EtcdVers
     let mut first_etcd = spawn_etcd(version, &first, only_first, &[]);
     first_etcd.wait_for("it serves", |etcd| etcd.get("any").is_some());
 
-    let added = first_etcd.ctl(&["member", "add", "b", "--peer-urls", &second.peer]);
+    let added = first_etcd.ctl(&["member", "add", "b", "--peer-urls", &second.peer_url]);
     assert_eq!(added.code, 0, "{}", added.stderr);
     let both = [first.clone(), second.clone()];
     let join_flags = ["--initial-cluster-state", "existing"];
@@ -265,8 +274,8 @@ fn restored_cluster_supports_member_add_and_force_new_cluster(version: &EtcdVers
 test_each_version!(restored_cluster_supports_member_add_and_force_new_cluster);
 
 /// Returns the corruption findings for a data directory. Notices, such as a torn WAL, are excluded.
-fn corruption_findings(member: &MemberAt) -> Vec<String> {
-    let report = check::data_dir(&member.data_dir, member.wal_dir.as_deref(), &Hidden).unwrap();
+fn corruption_findings(member: &TestMember) -> Vec<String> {
+    let report = check::data_dir(&member.data_dir, member.wal_dir.as_deref(), &NoProgress).unwrap();
     let damage = report.findings.into_iter().filter(|finding| finding.severity == Severity::Damage);
     damage.map(|finding| format!("{}: {}", finding.code, finding.message)).collect()
 }
@@ -274,26 +283,27 @@ fn corruption_findings(member: &MemberAt) -> Vec<String> {
 fn mounted_volumes_boot_and_survive_a_kill_for_every_target_version(version: &EtcdVersion) {
     let minor = |target: &TargetVersion| u32::from(target.minor());
     for target in TargetVersion::ALL.iter().filter(|target| minor(target) <= version.number.1) {
-        let source = Source::of(version);
+        let source = SourceSnapshot::for_version(version);
         let dir = TempDir::new().unwrap();
         let [data_dir, wal_dir] = ["volume", "log"].map(|name| dir.path().join(name));
         // A freshly mounted file system contains only `lost+found`.
         fs::create_dir_all(data_dir.join("lost+found")).unwrap();
         fs::create_dir_all(&wal_dir).unwrap();
-        let member = MemberAt { wal_dir: Some(wal_dir), ..MemberAt::new("m", data_dir) };
+        let member = TestMember { wal_dir: Some(wal_dir), ..TestMember::new("m", data_dir) };
 
         let receipt = restore_for_version(&source.file, std::slice::from_ref(&member), *target);
-        assert_eq!(u64::from(receipt.hash_kv.hash), source.hash.0);
+        assert_eq!(u64::from(receipt.hash_kv.hash), source.hash_kv.0);
         assert_eq!(corruption_findings(&member), Vec::<String>::new());
 
-        let mut first = Cluster::boot(version, vec![member.clone()], Extra::default());
-        assert_eq!(first.hash_kv(source.load.revision), [source.hash]);
-        source.state.assert_same(&State::of(&first));
+        let mut first =
+            Cluster::from_members(version, vec![member.clone()], ClusterSettings::default());
+        assert_eq!(first.hash_kv(source.workload.revision), [source.hash_kv]);
+        source.contents.assert_same(&ClusterContents::read(&first));
 
         first.ctl(&["put", "/after", "one"]);
         first.kill();
-        let second = Cluster::boot(version, vec![member], Extra::default());
-        assert_eq!(second.revision(), source.load.revision + 1, "{version:?} for {target}");
+        let second = Cluster::from_members(version, vec![member], ClusterSettings::default());
+        assert_eq!(second.revision(), source.workload.revision + 1, "{version:?} for {target}");
     }
 }
 test_each_version!(mounted_volumes_boot_and_survive_a_kill_for_every_target_version);
@@ -302,8 +312,8 @@ fn data_directory_written_by_etcd_passes_the_check(version: &EtcdVersion) {
     let dir = TempDir::new().unwrap();
     // Take Raft snapshots often, so that etcd writes `.snap` files to read.
     let server_args = vec!["--snapshot-count=20".to_owned()];
-    let settings = Extra { server_args, ..Extra::default() };
-    let mut cluster = Cluster::new_with(version, 1, dir.path(), settings);
+    let settings = ClusterSettings { server_args, ..ClusterSettings::default() };
+    let mut cluster = Cluster::with_settings(version, 1, dir.path(), settings);
     workload::write(&cluster, 7, 60);
     // etcd commits its database every 100 ms.
     std::thread::sleep(Duration::from_millis(300));
@@ -312,7 +322,7 @@ fn data_directory_written_by_etcd_passes_the_check(version: &EtcdVersion) {
     cluster.kill();
 
     assert_eq!(corruption_findings(&member), Vec::<String>::new(), "{version:?}");
-    let report = check::data_dir(&member.data_dir, None, &Hidden).unwrap();
+    let report = check::data_dir(&member.data_dir, None, &NoProgress).unwrap();
     assert!(report.raft_snapshot.is_some_and(|snap| snap.metadata.index >= 20), "{version:?}");
     assert!(report.log.entries.is_some_and(|(_, last)| last >= 60));
 }

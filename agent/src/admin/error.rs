@@ -187,7 +187,7 @@ pub(super) fn from_status(address: &str, status: &Status) -> Error {
 
     match pb::Failure::decode(status.details()) {
         Ok(failure) if !failure.next.is_empty() => {
-            let exit_code = ExitCode::of_failure(failure.exit_code);
+            let exit_code = ExitCode::from_failure_code(failure.exit_code);
             // An older agent sends no parts.
             let next_parts = serde_json::from_str(&failure.next_parts_json).unwrap_or_default();
             Error::Refused {

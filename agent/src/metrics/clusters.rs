@@ -9,13 +9,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::{Row, encode, gauge, with_labels};
+use super::{MetricDefinition, encode, gauge, with_labels};
 
 const CLUSTER_LABELS: &[&str] = &["repository", "etcd_cluster"];
 
 /// The definitions of all metrics in monitor-only mode.
 #[rustfmt::skip]
-pub const CLUSTERS_TABLE: [Row; 12] = [
+pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
     with_labels(&["repository"], gauge("etcdr_watch_repository_up",
         "1 if the last listing of the repository succeeded")),
     with_labels(&["repository", "etcd_cluster", "problem"], gauge("etcdr_watch_problem",
@@ -64,7 +64,7 @@ fn cluster_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
 
 /// Encodes the metrics of all clusters in the OpenMetrics text format.
 #[must_use]
-pub fn of_clusters(report: &ClustersReport) -> String {
+pub fn encode_clusters(report: &ClustersReport) -> String {
     let mut registry = Registry::default();
     let [set_up, set_problem, other_setters @ ..] = CLUSTERS_TABLE.map(|row| {
         let family = Family::<Vec<(&str, String)>, Gauge<f64, AtomicU64>>::default();

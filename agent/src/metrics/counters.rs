@@ -16,7 +16,7 @@ use super::{
     ByLevelOutcome, ByOutcome, ByRepository, ByScheduleOutcome, ByStage, ByTask, CLAIM_OUTCOMES,
     register, verification_labels,
 };
-use crate::event::{Event, PruneSeen, ScheduleSeen};
+use crate::event::{Event, PruneSummary, ScheduleState};
 use etcdr_operations::capture::Stages;
 
 /// The maximum number of schedules with their own label. Further schedules share the label `other`.
@@ -251,7 +251,7 @@ impl Counters {
         }
     }
 
-    fn init_schedules(&self, schedules: &[ScheduleSeen]) {
+    fn init_schedules(&self, schedules: &[ScheduleState]) {
         for schedule in schedules {
             let label = self.schedule_label(Some(&schedule.name));
             drop(self.panics.get_or_create(&ByTask { task: label.clone() }));
@@ -307,7 +307,7 @@ impl Counters {
         self.copied_bytes.get_or_create(&label).inc_by(bytes);
     }
 
-    fn record_prune(&self, totals: &PruneSeen) {
+    fn record_prune(&self, totals: &PruneSummary) {
         count_outcome(&self.prunes, "ok");
         increment(&self.pruned_snapshots, totals.deleted);
         increment(&self.pruned_orphans, totals.swept);

@@ -26,7 +26,7 @@ pub(super) fn router(pages: ClusterPages) -> Router {
         .route("/status.json", report_route("application/json", render_json))
         .route(
             "/metrics",
-            report_route(metrics::CONTENT_TYPE, |report| metrics::of_clusters(&report)),
+            report_route(metrics::CONTENT_TYPE, |report| metrics::encode_clusters(&report)),
         )
         .route("/readyz", report_route("text/plain", |_| "ready\n".to_owned()))
         .route("/livez", get("alive\n"))

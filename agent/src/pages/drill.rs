@@ -354,7 +354,7 @@ const fn stage_title(stage: DrillStage) -> &'static str {
 }
 
 fn write_recovery_steps(html: &mut Html, run: &DrillRun) {
-    let is_recovery_step = |step: &&DrillStep| step.step.is_way_back();
+    let is_recovery_step = |step: &&DrillStep| step.step.is_recovery_step();
     let steps: Vec<_> = run.steps.iter().filter(is_recovery_step).take(MAX_STEPS).collect();
     let total_seconds: f64 = steps.iter().map(|step| step.seconds).sum();
     if steps.is_empty() {

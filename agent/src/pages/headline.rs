@@ -132,7 +132,11 @@ fn write_drill_status(html: &mut Html, drills: &DrillStatus, now: DateTime<Utc>)
     };
 
     html.put("<div class=\"row drilled\"><span class=\"", class, "\"><span class=\"pill\">");
-    html.put("", label, "</span></span><span>").put("", format::proven(drills, now), "</span>");
+    html.put("", label, "</span></span><span>").put(
+        "",
+        format::last_passed_drill(drills, now),
+        "</span>",
+    );
     if drills.last.is_some() {
         html.raw("<a href=\"/drill\">drill report</a>");
     }

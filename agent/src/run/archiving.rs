@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use etcdr_operations::archive::accounts::Accounts;
-use etcdr_operations::archive::{Archived, Archiver, Backlog, BasePace, Error};
+use etcdr_operations::archive::{ArchiveProgress, Archiver, Backlog, BaseSnapshotThrottle, Error};
 use etcdr_operations::prune;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{Hidden, Progress, SnapshotId};
+use etcdr_schemas::{NoProgress, Progress, SnapshotId};
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
 use super::{SharedState, capturing};
-use crate::event::{ArchiveSeen, Event, MemberSeen};
+use crate::event::{ArchiveUpdate, Event, ObservedMember};
 
 mod election;
 
@@ -21,7 +21,7 @@ use election::WriterElection;
 
 /// Archives changes until the agent stops or continuous backup is disabled.
 pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
-    let pace = BasePace::default();
+    let pace = BaseSnapshotThrottle::default();
     let election = WriterElection::default();
     let mut backlog = Backlog::default();
     let mut settings_updates = shared.settings.subscribe();
@@ -30,25 +30,25 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
     while !*stop.borrow_and_update() {
         let settings = Arc::clone(&settings_updates.borrow_and_update());
         if !settings.config.stream.enabled {
-            return shared.emit(&Event::Stream(ArchiveSeen::Off));
+            return shared.emit(&Event::Stream(ArchiveUpdate::Off));
         }
 
-        let on_progress = |archived: Archived| {
+        let on_progress = |archived: ArchiveProgress| {
             election.record_progress(archived.writes);
             report_progress(&shared, archived);
         };
         let on_hash_compared = |hash: &StreamHash| {
-            shared.emit(&Event::Stream(ArchiveSeen::Compared(hash.clone())));
+            shared.emit(&Event::Stream(ArchiveUpdate::Compared(hash.clone())));
             if hash.agreed.len() + hash.dissented.len() > 1 {
                 let members = hash.dissented.iter().map(|dissent| dissent.member_id).collect();
                 shared.emit(&Event::Dissent { members, revision: hash.revision });
             }
         };
         let on_failure =
-            |error: &Error| shared.emit(&Event::Stream(ArchiveSeen::Failed(error.to_string())));
+            |error: &Error| shared.emit(&Event::Stream(ArchiveUpdate::Failed(error.to_string())));
         let may_begin = || election.should_start_timeline(&shared).boxed();
         let take_base = || pace.take(take_base_snapshot(&shared)).boxed();
-        let prune = || prune::old_changes(&settings, (shared.clock)()).boxed();
+        let prune = || prune::delete_expired_changes(&settings, (shared.clock)()).boxed();
         let fallback = || fallback_members(&shared);
 
         let archiver = Archiver {
@@ -87,24 +87,24 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
     }
 }
 
-fn report_progress(shared: &SharedState, archived: Archived) {
+fn report_progress(shared: &SharedState, archived: ArchiveProgress) {
     let previous = shared.archive_progress.send_replace(Some(archived));
     if previous.is_none_or(|previous| previous.history != archived.history) {
         // A new timeline changes which points in time can be restored.
         shared.repository_changed.notify_one();
     }
-    shared.emit(&Event::Stream(ArchiveSeen::Archived(archived)));
+    shared.emit(&Event::Stream(ArchiveUpdate::Archived(archived)));
 }
 
 fn report_lost(shared: &SharedState, error: &Error) {
     shared.archive_progress.send_replace(None);
     // The repository monitor reports the missing data.
     shared.repository_changed.notify_one();
-    shared.emit(&Event::Stream(ArchiveSeen::Lost(error.to_string())));
+    shared.emit(&Event::Stream(ArchiveUpdate::Lost(error.to_string())));
 }
 
 /// Returns `true` if the local member did not respond to the last probe.
-fn is_local_member_down(members: &[MemberSeen]) -> bool {
+fn is_local_member_down(members: &[ObservedMember]) -> bool {
     members.iter().any(|member| member.own && member.state.is_err())
 }
 
@@ -113,7 +113,7 @@ fn fallback_members(shared: &SharedState) -> Vec<Member> {
     let members = shared.members.borrow();
     let reachable = members.iter().filter(|member| member.voter && member.state.is_ok());
     if is_local_member_down(&members) {
-        reachable.map(MemberSeen::member).collect()
+        reachable.map(ObservedMember::member).collect()
     } else {
         Vec::new()
     }
@@ -135,7 +135,7 @@ async fn wait_for_local_member_recovery(shared: &SharedState) {
 /// Takes the snapshot from which a new timeline starts.
 async fn take_base_snapshot(shared: &Arc<SharedState>) -> Result<SnapshotId, String> {
     tracing::info!("taking a base snapshot for the change archive");
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     match capturing::take_on_demand_snapshot(shared, &progress).await {
         Ok(saved) => {
             let first = saved.first().map(|saved| saved.manifest.id);

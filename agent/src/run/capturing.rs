@@ -4,21 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::capture::{self, Always, Gate, SaveRequest, Saved, Tries};
+use etcdr_operations::capture::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::{Error as OperationError, verify, webhook};
 use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::report::{Level, Verdict};
-use etcdr_schemas::{Diagnose as _, HasNotices as _, Hidden, NoticeLevel, Progress, SnapshotId};
+use etcdr_schemas::{
+    Diagnose as _, HasNotices as _, NoProgress, NoticeLevel, Progress, SnapshotId,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::tasks::{self, NextTick, TickTracker};
 use super::{SharedState, ShutdownPhase, monitor, pauses, trust};
 use crate::claims::{self, ClaimResult, HeldClaim};
-use crate::event::{Captured, ClaimOutcome, Event, FailureCause};
+use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
 use crate::schedule::Schedule;
 use crate::{Error, interlock};
 
@@ -218,7 +220,7 @@ async fn save_under_lock(
         tick: Some(tick),
     };
     let work = async {
-        let progress: Arc<dyn Progress> = Arc::new(Hidden);
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
         let wait = wait_for_defragmentation(
             shared,
             destination.repository,
@@ -359,7 +361,7 @@ async fn save_with_retries(
     held: &HeldClaim<'_>,
 ) -> Result<Vec<SnapshotId>, Error> {
     // The delay grows with each retry, so that an overloaded etcd or storage backend can recover.
-    let mut tries = Tries::of(&shared.settings().config.capture);
+    let mut tries = RetryBudget::new(&shared.settings().config.capture);
     loop {
         // Agents that have the cluster ID use that cluster's lock. If this lock was acquired
         // without an ID and the ID is now available, switch to that lock. This is not a failure.
@@ -369,7 +371,7 @@ async fn save_with_retries(
             return Err(Error::OtherCluster { cluster_id });
         }
 
-        let progress: Arc<dyn Progress> = Arc::new(Hidden);
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
         let result = save_snapshot(shared, destination, trigger.clone(), &progress, held).await;
         let error = match result {
             Ok(saved) => return Ok(saved.iter().map(|saved| saved.manifest.id).collect()),
@@ -380,7 +382,7 @@ async fn save_with_retries(
         };
 
         let is_final = is_lock_lost_or_commit_uncertain(&error) || error.is_permanent();
-        let retry_delay = if is_final { None } else { tries.again((shared.random)()) };
+        let retry_delay = if is_final { None } else { tries.next_delay((shared.random)()) };
         shared.report_capture_failure(trigger.schedule.as_deref(), &error, retry_delay.is_some());
         let Some(retry_delay) = retry_delay else { return Err(error) };
         tokio::select! {
@@ -414,7 +416,7 @@ async fn save_snapshot(
     trigger: Trigger,
     progress: &Arc<dyn Progress>,
     gate: &impl Gate<Error: Into<Error>>,
-) -> Result<Vec<Saved>, Error> {
+) -> Result<Vec<SaveOutcome>, Error> {
     let settings = shared.settings();
     let _active_capture = ActiveCaptureGuard::new(&shared.active_captures);
     let schedule = trigger.schedule.clone();
@@ -458,14 +460,19 @@ async fn save_snapshot(
     Ok(saved)
 }
 
-fn emit_saved(shared: &SharedState, schedule: &Option<String>, saved: &Saved, failed_over: bool) {
-    if let Some(hash_kv) = saved.manifest.compared() {
+fn emit_saved(
+    shared: &SharedState,
+    schedule: &Option<String>,
+    saved: &SaveOutcome,
+    failed_over: bool,
+) {
+    if let Some(hash_kv) = saved.manifest.compared_hashes() {
         let members: Vec<_> = hash_kv.dissented.iter().map(|dissent| dissent.member_id).collect();
         let revision = hash_kv.revision;
         shared.emit(&Event::Dissent { members, revision });
     }
 
-    let captured = Captured {
+    let captured = CapturedSnapshot {
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
@@ -481,7 +488,11 @@ fn emit_saved(shared: &SharedState, schedule: &Option<String>, saved: &Saved, fa
 
 /// Verifies new snapshots at the configured level. Sends the heartbeat (a dead man's switch) only
 /// if all of them are healthy.
-async fn verify_and_send_heartbeat(shared: &SharedState, repository: &Repository, saved: &[Saved]) {
+async fn verify_and_send_heartbeat(
+    shared: &SharedState,
+    repository: &Repository,
+    saved: &[SaveOutcome],
+) {
     let settings = shared.settings();
     let level = settings.config.watch.verify;
     let mut is_healthy = saved.iter().all(|saved| saved.manifest.suspect.is_empty());
@@ -514,7 +525,7 @@ pub(super) async fn verify_snapshot(
     let now = (shared.clock)();
     let verification = async {
         let identities = settings.identities()?;
-        let progress: Arc<dyn Progress> = Arc::new(Hidden);
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
         let cluster = &settings.config.cluster;
         let report =
             verify::snapshot(repository, cluster, &id, level, &identities, &progress, now).await?;
@@ -602,7 +613,7 @@ pub(super) async fn run_schedule(
 pub(super) async fn take_on_demand_snapshot(
     shared: &SharedState,
     progress: &Arc<dyn Progress>,
-) -> Result<Vec<Saved>, Error> {
+) -> Result<Vec<SaveOutcome>, Error> {
     let trigger = Trigger { agent: shared.identity.agent.clone(), schedule: None, tick: None };
     let repository = shared.settings().open().await?;
     take_unscheduled_snapshot(shared, &repository, trigger, progress, ShutdownPhase::Draining).await
@@ -624,7 +635,7 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
 
     let snapshot = async {
         let repository = settings.open().await?;
-        let progress: Arc<dyn Progress> = Arc::new(Hidden);
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
         take_unscheduled_snapshot(shared, &repository, trigger, &progress, ShutdownPhase::Aborting)
             .await
     };
@@ -641,7 +652,7 @@ async fn take_unscheduled_snapshot(
     trigger: Trigger,
     progress: &Arc<dyn Progress>,
     abort_phase: ShutdownPhase,
-) -> Result<Vec<Saved>, Error> {
+) -> Result<Vec<SaveOutcome>, Error> {
     let settings = shared.settings();
     let slot = Slot {
         lineage: monitor::resolve_lineage(shared).await,
@@ -658,7 +669,7 @@ async fn take_unscheduled_snapshot(
         wait_for_defragmentation(shared, repository, schedule, progress, abort_phase).await?;
         let _capture_guard = shared.capture_mutex.lock().await;
         let destination = Destination { repository, secondary: None };
-        save_snapshot(shared, destination, trigger, progress, &Always).await
+        save_snapshot(shared, destination, trigger, progress, &AlwaysCommit).await
     };
     tokio::pin!(work);
     let result = tokio::select! {

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::Archived;
+use etcdr_operations::archive::ArchiveProgress;
 use etcdr_operations::copy::{
-    self, Attendants, Copied, CopiedUntil, CopyChanges, CopyRequest, Error as CopyError, Survey,
+    self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Error as CopyError, Survey,
     Wanted,
 };
 use etcdr_operations::settings::Settings;
@@ -20,7 +20,7 @@ use etcdr_repository::{Lineage, Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::report::{CopyOutcome, CopyReport, Level, Verdict};
-use etcdr_schemas::{Diagnose as _, Hidden, SnapshotId};
+use etcdr_schemas::{Diagnose as _, NoProgress, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use super::{SharedState, ShutdownPhase, monitor};
 use crate::Error;
 use crate::claims::{self, HeldClaim};
-use crate::event::{ChangesSeen, CopiesSeen, CopyFailure, Event};
+use crate::event::{ArchiveReplication, CopyFailure, Event, SnapshotReplication};
 use crate::interlock::{self, LivenessTracker};
 
 /// The maximum interval between checks of a replica.
@@ -52,7 +52,7 @@ struct ReplicationState {
     uncopyable: BTreeMap<SnapshotId, Instant>,
     /// Snapshots that exist only in the replica and need not be copied back to the primary.
     replica_only: BTreeSet<SnapshotId>,
-    status: CopiesSeen,
+    status: SnapshotReplication,
 }
 
 /// Replicates snapshots to the repository `name` for as long as it is configured.
@@ -202,7 +202,7 @@ async fn copy_back_to_primary(
 ) -> Result<(), Error> {
     let settings = shared.settings();
     let now = (shared.clock)();
-    let mut replica_only = survey.ids_there();
+    let mut replica_only = survey.ids_in_target();
     let since = replication_cutoff(config, now);
     replica_only.retain(|id| id.time() >= since && !survey.inventory().entries.contains_key(id));
 
@@ -237,7 +237,7 @@ async fn copy_back_to_primary(
     copy_snapshots(
         shared,
         &settings,
-        &settings.config.worked_on(),
+        &settings.config.active_repository(),
         (replica, &primary),
         &survey,
         ids,
@@ -269,7 +269,7 @@ impl ReplicationState {
         let missing = rows.iter().filter(|row| row.outcome == CopyOutcome::Missing);
         let missing: Vec<_> = missing.map(|row| row.id).collect();
 
-        let newest = survey.ids_there().last().copied();
+        let newest = survey.ids_in_target().last().copied();
         let stored_at = &survey.inventory().objects.stored_at;
         let newer = missing.iter().filter(|id| newest.is_none_or(|newest| **id > newest));
         self.status.newest = newest;
@@ -302,9 +302,9 @@ async fn copy_snapshots(
     let start = Instant::now();
     let last_saved = shared.last_saved.subscribe();
     let captures = shared.active_captures.subscribe();
-    let attendants = Attendants {
+    let attendants = CopyContext {
         clock: &*shared.clock,
-        progress: &Hidden,
+        progress: &NoProgress,
         turn: &move || wait_until_no_capture(captures.clone()),
         // End the batch when a new snapshot is saved, so that the newest snapshot is copied next.
         goes_on: &|| {
@@ -445,7 +445,7 @@ pub(in crate::run) async fn replicate_changes(
         }
 
         let newest = archive_progress.borrow_and_update().filter(|archived| archived.writes);
-        let mut status = ChangesSeen {
+        let mut status = ArchiveReplication {
             repository: name.clone(),
             copies: newest.is_some(),
             until: None,
@@ -484,7 +484,7 @@ async fn copy_changes(
     shared: &SharedState,
     settings: &Settings,
     name: &str,
-    newest: Archived,
+    newest: ArchiveProgress,
     copier: &mut Option<ChangeCopier>,
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
@@ -502,7 +502,7 @@ async fn copy_changes(
         let full_sync_at = Instant::now();
 
         let changes = CopyChanges { from: &from, to: &to, cluster };
-        let (copied, until) = changes.all(&|| true).await?;
+        let (copied, until) = changes.copy_all(&|| true).await?;
         for key in copied.damaged {
             tracing::warn!(key, "skipped replication of a corrupt change archive segment");
         }
@@ -516,7 +516,7 @@ async fn copy_changes(
 
     let Some(ChangeCopier { from, to, until, .. }) = copier else { return Ok(false) };
     if until.last < newest.durable {
-        CopyChanges { from, to, cluster }.next(until).await?;
+        CopyChanges { from, to, cluster }.copy_new_segments(until).await?;
     }
 
     let is_complete = until.last >= newest.durable && until.history == newest.history;

@@ -15,7 +15,7 @@ use crate::Error;
 use crate::claims::{self, ClaimResult, HeldClaim};
 use crate::event::Event;
 use crate::interlock::{self, LivenessTracker};
-use crate::maintenance::{self, Members, Refusal, Round, Situation};
+use crate::maintenance::{self, Members, Refusal, Round, RoundConditions};
 use crate::schedule::Schedule;
 use etcdr_operations::settings::Settings;
 
@@ -72,7 +72,7 @@ pub(super) async fn run_tick(
         }
         Err(refusal) => report_refusal(shared, refusal).refusal,
     };
-    Ok(!refusal.is_some_and(|refusal| refusal.passes()))
+    Ok(!refusal.is_some_and(|refusal| refusal.is_transient()))
 }
 
 /// Runs a defragmentation round that was requested through the admin API.
@@ -150,7 +150,9 @@ async fn run_locked_round(
     };
 
     let unlock_result = match &result {
-        Ok(Round { refusal: Some(refusal), .. }) if refusal.passes() => held.release(refusal).await,
+        Ok(Round { refusal: Some(refusal), .. }) if refusal.is_transient() => {
+            held.release(refusal).await
+        }
         Ok(_) => held.mark_done(Vec::new()).await,
         Err(error) => held.release(error).await,
     };
@@ -169,14 +171,14 @@ async fn defragment_members(
 ) -> Result<Round, Error> {
     let config = settings.config.maintenance.defragment.clone().unwrap_or_default();
     let metrics_url = settings.config.etcd.metrics_url.clone();
-    let members = Members::through(settings.own_member()?).with_metrics(metrics_url);
+    let members = Members::new(settings.own_member()?).with_metrics(metrics_url);
 
     // This agent's new snapshots wait for the lock. The mutex detects those that started earlier.
     let capture_guard = shared.capture_mutex.try_lock();
     let capturing = capture_guard.is_err();
     let is_lock_lost = AtomicBool::new(false);
     let situation =
-        || Situation { is_mine: !is_lock_lost.load(Ordering::Relaxed), capturing, force };
+        || RoundConditions { is_mine: !is_lock_lost.load(Ordering::Relaxed), capturing, force };
     let mut emit = |event: Event| shared.emit(&event);
 
     let round = maintenance::defragment(&members, &config, &situation, &mut emit);

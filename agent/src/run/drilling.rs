@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_node::{OwnProgram, Surroundings};
+use etcdr_node::{HelperProcess, SpawnOptions};
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Repository, Slot};
 use etcdr_schemas::escape;
@@ -39,16 +39,16 @@ pub struct DrillProgram {
     /// agent can read the error of a failed drill.
     pub args: Vec<String>,
     /// The environment of the process, and the launcher that makes it exit together with the agent.
-    pub surroundings: Surroundings,
+    pub surroundings: SpawnOptions,
 }
 
 impl DrillProgram {
     /// Starts the drill process on behalf of the agent named `agent`.
-    pub(crate) fn start(&self, settings: &Settings, agent: &str) -> Result<OwnProgram, Error> {
+    pub(crate) fn start(&self, settings: &Settings, agent: &str) -> Result<HelperProcess, Error> {
         let args = [self.args.as_slice(), &["--by".to_owned(), agent.to_owned()]].concat();
         let nice = settings.config.drills.nice;
-        let surroundings = Surroundings { nice, ..self.surroundings.clone() };
-        Ok(OwnProgram::start(&self.program, &args, &surroundings)?)
+        let surroundings = SpawnOptions { nice, ..self.surroundings.clone() };
+        Ok(HelperProcess::start(&self.program, &args, &surroundings)?)
     }
 }
 
@@ -120,7 +120,7 @@ async fn run_drill(
         shared.emit(&Event::DrillBegan);
         let mut program = shared.drill.start(settings, &shared.identity.agent)?;
         let blocker = tokio::select! {
-            status = program.ended() => {
+            status = program.wait_for_exit() => {
                 return check_drill_exit(status?.code(), &program.last_lines());
             }
             blocker = blockers.wait_for_blocker(), if interruptions < MAX_INTERRUPTIONS => {

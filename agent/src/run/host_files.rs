@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::host_files::coverage::Coverage;
-use etcdr_schemas::{Hidden, Progress};
+use etcdr_schemas::{NoProgress, Progress};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -97,7 +97,7 @@ async fn take_snapshot(shared: &SharedState) {
     tracing::info!(
         "taking a snapshot because no retained snapshot contains this host's current files"
     );
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     match capturing::take_on_demand_snapshot(shared, &progress).await {
         Ok(_) | Err(Error::Stopping) => {}
         Err(error) => shared.report_capture_failure(None, &error, false),

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::tasks::{NextTick, TickTracker};
 use super::{SharedState, defragmenting, drilling, monitor};
 use crate::claims::{self, ClaimResult};
-use crate::event::{Event, PruneSeen};
+use crate::event::{Event, PruneSummary};
 use crate::schedule::Schedule;
 use crate::{Error, maintenance};
 
@@ -188,7 +188,7 @@ async fn prune_all(shared: &SharedState) {
 
             let Config { cluster, prune: PruneConfig { grace, .. }, stream, .. } = &settings.config;
             let rules = Rules { retention, grace: *grace, changes: stream.keep };
-            let memory = Memory::of(&replica_settings);
+            let memory = Memory::from_settings(&replica_settings);
             let now = (shared.clock)();
             match prune::run(&repository, cluster, rules, &memory, now, mode).await {
                 Err(prune::Error::NoRule) => Ok(None),
@@ -221,7 +221,7 @@ async fn prune_primary(shared: &SharedState) {
 
         let now = (shared.clock)();
         let mode = prune::Mode::Execute { by: Some(&shared.identity.agent) };
-        let memory = Memory::of(&settings);
+        let memory = Memory::from_settings(&settings);
         let rules = Rules { retention, grace: *grace, changes: stream.keep };
         let run = prune::run(&repository, cluster, rules, &memory, now, mode);
         run.await.map_err(|error| error.to_string())
@@ -232,7 +232,7 @@ async fn prune_primary(shared: &SharedState) {
             for warning in &report.warnings {
                 tracing::warn!(warning, "pruning finished with a warning");
             }
-            shared.emit(&Event::Pruned(PruneSeen::from(&report)));
+            shared.emit(&Event::Pruned(PruneSummary::from(&report)));
             shared.repository_changed.notify_one();
         }
         Err(error) => shared.emit(&Event::PruneFailed { error }),

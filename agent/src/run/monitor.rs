@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::SharedState;
 use crate::Error;
 use crate::claims::{self, ClaimTerms};
-use crate::event::{Event, MemberSeen, ScheduleSeen};
+use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
 use crate::maintenance::{self, Members, Probe};
 use crate::schedule::Schedule;
@@ -65,13 +65,13 @@ pub(super) async fn watch_schedules(shared: Arc<SharedState>, mut stop: watch::R
 }
 
 /// Queries the status and alarms of all members, emits the results, and returns the members.
-async fn probe_members(shared: &SharedState) -> Vec<MemberSeen> {
+async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
     let previous = shared.members.borrow().clone();
     let probe_number =
         shared.reported_health.lock().map_or(0, |mut reported| reported.start_probe());
 
     let probe = async {
-        let members = Members::through(shared.settings().own_member()?);
+        let members = Members::new(shared.settings().own_member()?);
         Ok::<_, Error>(members.probe(&previous).await?)
     };
     let reason = match tokio::time::timeout(MEMBERS_TIMEOUT, probe).await {
@@ -87,7 +87,7 @@ async fn probe_members(shared: &SharedState) -> Vec<MemberSeen> {
     // The local member did not respond. Probe the others at their previously known addresses.
     let members = match shared.settings().own_member() {
         Ok(local) if !previous.is_empty() => {
-            Members::through(local).probe_others(previous, &reason).await
+            Members::new(local).probe_others(previous, &reason).await
         }
         _ => vec![unknown_local_member(reason)],
     };
@@ -99,8 +99,8 @@ async fn probe_members(shared: &SharedState) -> Vec<MemberSeen> {
 fn publish_members(
     shared: &SharedState,
     probe_number: u64,
-    members: Vec<MemberSeen>,
-) -> Vec<MemberSeen> {
+    members: Vec<ObservedMember>,
+) -> Vec<ObservedMember> {
     if !shared.reported_health.lock().is_ok_and(|mut reported| reported.accept_probe(probe_number))
     {
         return members.into_iter().filter(|member| member.id != UNKNOWN_MEMBER_ID).collect();
@@ -128,8 +128,8 @@ fn publish_members(
 const UNKNOWN_MEMBER_ID: MemberId = MemberId(0);
 
 /// Returns a placeholder for the local member, for use while no member has ever responded.
-fn unknown_local_member(reason: String) -> MemberSeen {
-    MemberSeen {
+fn unknown_local_member(reason: String) -> ObservedMember {
+    ObservedMember {
         id: UNKNOWN_MEMBER_ID,
         name: "unknown".to_owned(),
         own: true,
@@ -191,12 +191,12 @@ pub(super) fn capture_endpoints(
 
     let reachable = members.iter().filter(|member| member.state.is_ok());
     let urls = reachable.flat_map(|member| member.client_urls.iter().take(MAX_URLS_PER_MEMBER));
-    Ok(urls.map(|url| local.at(url)).chain([local.clone()]).collect())
+    Ok(urls.map(|url| local.with_endpoint(url)).chain([local.clone()]).collect())
 }
 
 /// Records the size of the largest member database, and emits a forecast of when it will reach the
 /// quota.
-async fn report_quota(shared: &SharedState, members: &[MemberSeen], forecast: &mut Forecast) {
+async fn report_quota(shared: &SharedState, members: &[ObservedMember], forecast: &mut Forecast) {
     let sizes = members.iter().filter_map(|member| Some(member.state.as_ref().ok()?.db_size));
     let Some(size) = sizes.max() else { return };
     forecast.observe((shared.clock)(), size);
@@ -219,7 +219,7 @@ async fn report_quota(shared: &SharedState, members: &[MemberSeen], forecast: &m
 }
 
 /// Returns the pause state and next run time of each schedule.
-pub(super) fn schedule_states(shared: &SharedState) -> Vec<ScheduleSeen> {
+pub(super) fn schedule_states(shared: &SharedState) -> Vec<ScheduleState> {
     let settings = shared.settings();
     let now = (shared.clock)();
     let schedules = settings.config.schedules.iter().map(|config| {
@@ -231,7 +231,7 @@ pub(super) fn schedule_states(shared: &SharedState) -> Vec<ScheduleSeen> {
             .and_then(|schedule| schedule.next_after(now).map(|tick| schedule.fires_at(tick)));
         let name = config.name.clone();
         let cron = config.cron.clone();
-        ScheduleSeen { name, cron, next, paused, paused_for_all }
+        ScheduleState { name, cron, next, paused, paused_for_all }
     });
     schedules.collect()
 }
@@ -268,7 +268,11 @@ impl ReportedHealth {
     }
 
     /// Records the current health, and returns an event for each change since the previous call.
-    pub(super) fn changes(&mut self, members: &[MemberSeen], quorum: Option<Quorum>) -> Vec<Event> {
+    pub(super) fn changes(
+        &mut self,
+        members: &[ObservedMember],
+        quorum: Option<Quorum>,
+    ) -> Vec<Event> {
         let mut events = Vec::new();
         self.unreachable_members.retain(|id| members.iter().any(|member| member.id == *id));
 
@@ -416,13 +420,13 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, is_reachable: bool) -> MemberSeen {
+    fn member(id: u64, is_reachable: bool) -> ObservedMember {
         let state = if is_reachable {
             Ok(crate::event::MemberState::default())
         } else {
             Err("refused".to_owned())
         };
-        MemberSeen {
+        ObservedMember {
             id: MemberId(id),
             name: format!("m{id}"),
             own: id == 1,
@@ -436,7 +440,7 @@ mod tests {
     fn each_health_change_is_reported_once() {
         let mut reported = ReportedHealth::default();
         let quorum = |held| Some(Quorum { held, answering: 1, voters: 3 });
-        let mut event_names = |members: &[MemberSeen], quorum| -> Vec<&'static str> {
+        let mut event_names = |members: &[ObservedMember], quorum| -> Vec<&'static str> {
             let events = reported.changes(members, quorum);
             let name = |event: &Event| match event {
                 Event::MemberSilent { .. } => "silent",

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Lineage, Repository};
-use etcdr_schemas::pause::{PauseRecord, SharedPause, holding};
+use etcdr_schemas::pause::{PauseRecord, SharedPause, find_pause};
 use tokio::time::Instant;
 
 use super::{SharedState, monitor};
@@ -247,7 +247,7 @@ fn apply_request(
         (true, None) if global_pause.is_some() => unchanged(),
         (true, None) => (vec![new_pause(None)], names_or_placeholder(configured.to_vec())),
         (true, Some(name)) => {
-            if holding(current, name).is_some()
+            if find_pause(current, name).is_some()
                 || !configured.iter().any(|candidate| candidate == name)
             {
                 return unchanged();
@@ -259,7 +259,7 @@ fn apply_request(
         (false, None) => {
             let mut names: Vec<_> = configured
                 .iter()
-                .filter(|candidate| holding(current, candidate).is_some())
+                .filter(|candidate| find_pause(current, candidate).is_some())
                 .cloned()
                 .collect();
             let paused_names = current.iter().filter_map(|pause| pause.schedule.clone());
@@ -290,7 +290,7 @@ fn resume_schedule(
         Some(_) if !is_configured => return None,
         Some(global_pause) => {
             for other in configured.iter().filter(|candidate| *candidate != name) {
-                if holding(&pauses, other).is_none() {
+                if find_pause(&pauses, other).is_none() {
                     pauses.push(SharedPause {
                         schedule: Some(other.clone()),
                         ..global_pause.clone()

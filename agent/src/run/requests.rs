@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::capture::Saved;
+use etcdr_operations::capture::SaveOutcome;
 use etcdr_schemas::Notice;
 use etcdr_schemas::report::Verdict;
 use tokio::task::JoinSet;
@@ -33,8 +33,11 @@ async fn execute(shared: &Arc<SharedState>, command: Command) {
             shared.repository_changed.notify_one();
 
             let result = result.map(|saved| {
-                let notice_list: Vec<_> =
-                    saved.iter().flat_map(Saved::all_notices).filter(Notice::is_warning).collect();
+                let notice_list: Vec<_> = saved
+                    .iter()
+                    .flat_map(SaveOutcome::all_notices)
+                    .filter(Notice::is_warning)
+                    .collect();
                 let warnings = notice_list.iter().map(|notice| notice.text.clone()).collect();
                 drop(notices.send(notice_list));
                 (saved.into_iter().map(|saved| saved.manifest).collect(), warnings)

@@ -7,11 +7,11 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::trust::known_recipients;
-use etcdr_operations::write_condition::{self, By};
+use etcdr_operations::write_condition::{self, ProbeWriter};
 use etcdr_operations::{archive, audit, drill_reports};
 use etcdr_repository::{
-    AuditReportName, ClusterObjects, DeletedSnapshot, Proof, Recent, Recipients, Repository,
-    StoreWait, WriteCondition,
+    AuditReportName, ClusterObjects, DeletedSnapshot, RecentSnapshots, Recipients, Repository,
+    StoreWait, VerificationStatus, WriteCondition,
 };
 use etcdr_schemas::manifest::{Image, Manifest};
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{SharedState, pauses, trust};
 use crate::Error;
-use crate::event::{ArchiveSeen, CatalogSeen, Event, SnapshotSeen};
+use crate::event::{ArchiveUpdate, CatalogSummary, Event, ListedSnapshot};
 
 /// The interval between repository listings when no change has been signaled.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
@@ -109,7 +109,7 @@ struct CatalogCache {
     /// The name of the newest audit report that has been read.
     newest_audit: Option<AuditReportName>,
     /// The audit result of each snapshot.
-    proofs: BTreeMap<SnapshotId, Proof>,
+    proofs: BTreeMap<SnapshotId, VerificationStatus>,
     /// The snapshots in the previous listing.
     ids: Option<BTreeSet<SnapshotId>>,
     /// The snapshots that the deletion log records as deliberately deleted.
@@ -136,7 +136,7 @@ impl CatalogCache {
 
         let report = objects.reports.last().copied();
         if report != self.newest_audit {
-            match audit::proofs(repository, &cluster, objects, now).await {
+            match audit::read_snapshot_results(repository, &cluster, objects, now).await {
                 Ok(proofs) => (self.newest_audit, self.proofs) = (report, proofs),
                 Err(error) => tracing::debug!(%error, "cannot read the audit reports"),
             }
@@ -210,7 +210,7 @@ impl CatalogCache {
         let read = async {
             let cluster = &settings.config.cluster;
             let keys = settings.drill_public_keys()?;
-            let limit = drill_reports::MOST;
+            let limit = drill_reports::MAX_REPORTS;
             let reports = drill_reports::read(repository, cluster, &drills, &keys, limit, now);
             Ok::<_, Error>(reports.await?)
         };
@@ -245,7 +245,7 @@ async fn list_and_report(shared: &SharedState, cache: &mut CatalogCache) -> bool
 async fn read_catalog(
     shared: &SharedState,
     cache: &mut CatalogCache,
-) -> Result<CatalogSeen, Error> {
+) -> Result<CatalogSummary, Error> {
     let settings = shared.settings();
     let now = (shared.clock)();
     let cluster = &settings.config.cluster;
@@ -254,12 +254,12 @@ async fn read_catalog(
     cache.refresh(&repository, shared, &objects).await;
 
     let listing = objects.listing();
-    let mut recent = Recent::of(&repository, cluster, &listing, now);
+    let mut recent = RecentSnapshots::new(&repository, cluster, &listing, now);
     let cluster_id = shared.lineage().cluster_id;
     for page in 0..MAX_MANIFEST_PAGES {
         let has_own_snapshot = cluster_id.is_none()
             || recent.candidates().iter().any(|candidate| candidate.cluster_id == cluster_id);
-        if (page >= MIN_MANIFEST_PAGES && has_own_snapshot) || !recent.more().await? {
+        if (page >= MIN_MANIFEST_PAGES && has_own_snapshot) || !recent.load_next_window().await? {
             break;
         }
     }
@@ -274,7 +274,7 @@ async fn read_catalog(
         let proof = cache.proofs.get(&snapshot.candidate.id).copied();
         let mut candidate = snapshot.candidate;
         if !has_image(&repository, cluster, &objects, &loaded.manifest).await? {
-            candidate.proof = Proof::Damaged;
+            candidate.proof = VerificationStatus::Damaged;
             // A prune may have deleted both the manifest and the data since the listing.
             let has_manifest = repository.has_manifest(cluster, &candidate.id).await?;
             without_image.extend(has_manifest.then_some(candidate.id));
@@ -282,7 +282,7 @@ async fn read_catalog(
             candidate.proof = proof.map_or(candidate.proof, |proof| proof.min(candidate.proof));
             cache.newest_image.get_or_insert_with(|| loaded.manifest.image.clone());
         }
-        newest.push(SnapshotSeen {
+        newest.push(ListedSnapshot {
             candidate,
             schedule: trigger.and_then(|trigger| trigger.schedule.clone()),
             compared_at: loaded.manifest.last_full().map(|last| last.at),
@@ -292,7 +292,7 @@ async fn read_catalog(
     trust::compare(shared, &settings, &repository, (&listing, &recent), &without_image).await;
     if settings.config.stream.enabled {
         match archive::archived_times(&repository, cluster, &objects.ids).await {
-            Ok(times) => shared.emit(&Event::Stream(ArchiveSeen::Kept(times))),
+            Ok(times) => shared.emit(&Event::Stream(ArchiveUpdate::Kept(times))),
             Err(error) => tracing::debug!(%error, "cannot list the change archive"),
         }
     }
@@ -300,7 +300,7 @@ async fn read_catalog(
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();
     let deleted = cache.deleted.clone();
-    Ok(CatalogSeen { snapshots, images, deleted, newest, clusters })
+    Ok(CatalogSummary { snapshots, images, deleted, newest, clusters })
 }
 
 /// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is
@@ -331,8 +331,8 @@ const WRITE_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 impl SharedState {
     /// Returns the identity that this agent records in the test objects that it writes.
-    pub(super) fn probe_author(&self) -> By<'_> {
-        By { instance: &self.identity.instance, agent: &self.identity.agent }
+    pub(super) fn probe_author(&self) -> ProbeWriter<'_> {
+        ProbeWriter { instance: &self.identity.instance, agent: &self.identity.agent }
     }
 }
 

@@ -9,14 +9,14 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::key_pairs;
 use etcdr_operations::settings::{Error as SettingsError, Settings};
 use etcdr_operations::trust::memory::{Fault, Memory, Missing};
-use etcdr_operations::trust::{self, Chosen};
-use etcdr_repository::{Error as RepositoryError, Listing, Recent, Repository};
+use etcdr_operations::trust::{self, RecipientChoice};
+use etcdr_repository::{Error as RepositoryError, Listing, RecentSnapshots, Repository};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
 use super::SharedState;
 use crate::Error;
-use crate::event::{Event, MemberSeen};
+use crate::event::{Event, ObservedMember};
 
 /// The interval at which this agent announces its recipients again.
 const ANNOUNCE_INTERVAL: TimeDelta = TimeDelta::hours(1);
@@ -28,7 +28,7 @@ pub(super) async fn recipients(
     shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
-) -> Result<Chosen, Error> {
+) -> Result<RecipientChoice, Error> {
     let chosen = trust::recipients(settings, repository, (shared.clock)()).await;
     report_recipients(shared, &chosen);
     Ok(chosen?)
@@ -40,14 +40,14 @@ pub(super) async fn compare(
     shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
-    (listing, recent): (&Listing, &Recent<'_>),
+    (listing, recent): (&Listing, &RecentSnapshots<'_>),
     without_image: &[SnapshotId],
 ) {
     let now = (shared.clock)();
     let chosen = trust::recipients(settings, repository, now).await;
     report_recipients(shared, &chosen);
 
-    if let Ok(Chosen { recipients, .. }) = chosen {
+    if let Ok(RecipientChoice { recipients, .. }) = chosen {
         let faults = key_pairs::faults(settings, recipients.as_ref()).await;
         shared.emit(&Event::KeyFaults(faults));
         let recipients =
@@ -66,7 +66,7 @@ pub(super) async fn compare(
         }
     }
 
-    let memory = Memory::of(settings);
+    let memory = Memory::from_settings(settings);
     match memory.missing(repository, &settings.config.cluster, listing, now).await {
         Ok(missing) => {
             // A snapshot that is only absent from the listing so far will be checked again soon.
@@ -149,7 +149,7 @@ fn agents_with_other_recipients(
 /// A single agent for the whole cluster is a valid setup. Every member is expected to have an agent
 /// only if at least two members have had one.
 fn members_without_agent(
-    members: &[MemberSeen],
+    members: &[ObservedMember],
     announcements: &[AgentRecipients],
     now: DateTime<Utc>,
 ) -> Vec<(String, Option<DateTime<Utc>>)> {
@@ -179,9 +179,9 @@ fn members_without_agent(
 
 /// Emits the chosen recipients, or the error if they are untrusted. Ignores other errors, because
 /// storage failures have their own events.
-fn report_recipients(shared: &SharedState, chosen: &Result<Chosen, SettingsError>) {
+fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, SettingsError>) {
     let (used, changed, note) = match chosen {
-        Ok(chosen @ Chosen { recipients, note, .. }) => {
+        Ok(chosen @ RecipientChoice { recipients, note, .. }) => {
             let used = recipients
                 .as_ref()
                 .map(|recipients| recipients.texts().to_vec())
@@ -227,7 +227,7 @@ mod tests {
             ("it was one, and is gone", &[(Some(1), 0), (Some(2), 1), (None, 9)], &[("c", None)]),
         ];
 
-        let member = |(id, name): (u64, &str)| MemberSeen {
+        let member = |(id, name): (u64, &str)| ObservedMember {
             id: MemberId(id),
             name: name.to_owned(),
             own: id == 1,

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Candidate, Clusters, Proof, newest};
+use etcdr_repository::{Candidate, Clusters, VerificationStatus, newest};
 use etcdr_schemas::report::{TimelineEntry, TimelineOutcome};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
-use crate::event::{Captured, CatalogSeen, SnapshotSeen};
+use crate::event::{CapturedSnapshot, CatalogSummary, ListedSnapshot};
 
 /// The maximum number of entries in the snapshot history.
 const MAX_ENTRIES: usize = 200;
@@ -45,7 +45,7 @@ impl SnapshotHistory {
     pub(super) fn newest(&self, local_cluster_id: Option<ClusterId>) -> Option<Candidate> {
         let candidates: Vec<_> =
             self.candidates.values().map(|candidate| self.with_local_verdict(candidate)).collect();
-        let cluster_id = local_cluster_id.or_else(|| Clusters::of(&candidates).current);
+        let cluster_id = local_cluster_id.or_else(|| Clusters::from_snapshots(&candidates).current);
         newest::restorable(&candidates, cluster_id).copied()
     }
 
@@ -58,7 +58,7 @@ impl SnapshotHistory {
     /// Returns an earlier snapshot with a higher revision than `snapshot`, which indicates a
     /// rollback.
     pub(super) fn rolled_back_from(&self, snapshot: &Candidate) -> Option<SnapshotId> {
-        newest::went_back(&self.sorted_candidates(), snapshot).map(|earlier| earlier.id)
+        newest::find_rollback_before(&self.sorted_candidates(), snapshot).map(|earlier| earlier.id)
     }
 
     /// Returns the ID of an etcd cluster's newest snapshot if that snapshot is known to be corrupt.
@@ -67,7 +67,9 @@ impl SnapshotHistory {
         let newest = candidates.iter().find(|candidate| {
             cluster_id.is_none_or(|cluster_id| candidate.cluster_id == Some(cluster_id))
         });
-        newest.filter(|candidate| candidate.proof == Proof::Damaged).map(|candidate| candidate.id)
+        newest
+            .filter(|candidate| candidate.proof == VerificationStatus::Damaged)
+            .map(|candidate| candidate.id)
     }
 
     /// Returns a snapshot with a higher revision than the cluster's current `revision`, which
@@ -77,7 +79,8 @@ impl SnapshotHistory {
         cluster_id: ClusterId,
         revision: Revision,
     ) -> Option<SnapshotId> {
-        newest::beyond(&self.sorted_candidates(), cluster_id, revision).map(|earlier| earlier.id)
+        newest::find_snapshot_above_revision(&self.sorted_candidates(), cluster_id, revision)
+            .map(|earlier| earlier.id)
     }
 
     fn sorted_candidates(&self) -> Vec<Candidate> {
@@ -95,7 +98,10 @@ impl SnapshotHistory {
     /// Returns a copy of `candidate` that is marked corrupt if this agent found it to be corrupt.
     fn with_local_verdict(&self, candidate: &Candidate) -> Candidate {
         let is_corrupt = self.corrupt_ids.contains(&candidate.id);
-        Candidate { proof: if is_corrupt { Proof::Damaged } else { candidate.proof }, ..*candidate }
+        Candidate {
+            proof: if is_corrupt { VerificationStatus::Damaged } else { candidate.proof },
+            ..*candidate
+        }
     }
 
     /// Inserts or replaces a candidate, and evicts the oldest one if there are too many.
@@ -111,10 +117,10 @@ impl SnapshotHistory {
     }
 
     /// Records a snapshot that this agent has saved.
-    pub(super) fn record_snapshot(&mut self, captured: &Captured, now: DateTime<Utc>) {
+    pub(super) fn record_snapshot(&mut self, captured: &CapturedSnapshot, now: DateTime<Utc>) {
         let manifest = &captured.manifest;
         let seconds = (manifest.finished_at - manifest.started_at).num_milliseconds() as f64 / 1e3;
-        let candidate = Candidate::of(manifest, Some(now), now);
+        let candidate = Candidate::from_manifest(manifest, Some(now), now);
 
         self.insert_entry(TimelineEntry {
             seconds: Some(seconds.max(0.0)),
@@ -188,9 +194,9 @@ impl SnapshotHistory {
 
     /// Merges a listing of the repository into the history. Removes lost snapshots, marks
     /// deliberately deleted ones, and adds those taken by other agents.
-    pub(super) fn merge_listing(&mut self, catalog: &CatalogSeen, now: DateTime<Utc>) {
+    pub(super) fn merge_listing(&mut self, catalog: &CatalogSummary, now: DateTime<Utc>) {
         self.clusters = catalog.clusters.clone();
-        let listed: BTreeMap<SnapshotId, &SnapshotSeen> =
+        let listed: BTreeMap<SnapshotId, &ListedSnapshot> =
             catalog.newest.iter().map(|snapshot| (snapshot.candidate.id, snapshot)).collect();
         self.failed_over = self.failed_over.filter(|id| !listed.contains_key(id));
 
@@ -267,5 +273,5 @@ impl SnapshotHistory {
 }
 
 const fn timeline_outcome(candidate: &Candidate) -> TimelineOutcome {
-    if candidate.proof.is_sound() { TimelineOutcome::Snapshot } else { TimelineOutcome::Suspect }
+    if candidate.proof.is_healthy() { TimelineOutcome::Snapshot } else { TimelineOutcome::Suspect }
 }

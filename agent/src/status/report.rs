@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::LastChange;
 use etcdr_repository::newest::{SKEW, order};
-use etcdr_repository::{Candidate, Taken};
+use etcdr_repository::{Candidate, SnapshotTime};
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
     StoreStatus,
@@ -19,12 +19,12 @@ use super::conditions::{
 };
 use super::health::{health, state_for_warning};
 use super::state::ObservedState;
-use super::{About, Limits};
-use crate::event::{ChangesSeen, CopiesSeen, MemberSeen, ScheduleSeen};
+use super::{AgentInfo, Limits};
+use crate::event::{ArchiveReplication, ObservedMember, ScheduleState, SnapshotReplication};
 
 /// Builds the full status report as of `now`, with the warnings sorted by severity.
 pub(super) fn build_report(
-    agent: &About,
+    agent: &AgentInfo,
     state: &ObservedState,
     alive: bool,
     now: DateTime<Utc>,
@@ -183,7 +183,7 @@ fn no_reachable_member(
     timeout: Duration,
     now: DateTime<Utc>,
 ) -> Option<NotReadyReason> {
-    let is_reachable = |member: &MemberSeen| member.state.is_ok();
+    let is_reachable = |member: &ObservedMember| member.state.is_ok();
     let Some(polled_at) = state.members_polled_at else {
         return Some(("member.pending", "the local etcd member has not responded yet".to_owned()));
     };
@@ -263,7 +263,7 @@ fn audit_corruption_warning(state: &ObservedState, now: DateTime<Utc>) -> Option
 /// Returns the last change archived before a rollback, if that rollback must still be reported.
 fn lost_change(state: &ObservedState, now: DateTime<Utc>) -> Option<LastChange> {
     let durable = state.stream.as_ref().and_then(|stream| stream.durable);
-    state.last_change_before_rollback.filter(|change| change.is_told(durable, now))
+    state.last_change_before_rollback.filter(|change| change.should_report_loss(durable, now))
 }
 
 /// Returns a warning with a restore command if the cluster was rolled back to an earlier revision.
@@ -303,7 +303,11 @@ fn rollback_warning(
     Some(ROLLED_BACK.warning(since, now, text))
 }
 
-fn replica_status(state: &ObservedState, replica: &CopiesSeen, now: DateTime<Utc>) -> CopyStatus {
+fn replica_status(
+    state: &ObservedState,
+    replica: &SnapshotReplication,
+    now: DateTime<Utc>,
+) -> CopyStatus {
     let changes = state.replicated_changes.get(&replica.repository);
     let failure = replica.failure.as_ref().map(|failure| &failure.error);
     CopyStatus {
@@ -318,12 +322,15 @@ fn replica_status(state: &ObservedState, replica: &CopiesSeen, now: DateTime<Utc
     }
 }
 
-fn replication_lag(replica: &CopiesSeen, now: DateTime<Utc>) -> Duration {
+fn replication_lag(replica: &SnapshotReplication, now: DateTime<Utc>) -> Duration {
     replica.waiting_since.map_or(Duration::ZERO, |waiting_since| elapsed_since(waiting_since, now))
 }
 
 /// Returns a warning if a new snapshot has waited longer than the target lag to be replicated.
-fn snapshot_lag_warning(replica: &CopiesSeen, now: DateTime<Utc>) -> Option<StatusWarning> {
+fn snapshot_lag_warning(
+    replica: &SnapshotReplication,
+    now: DateTime<Utc>,
+) -> Option<StatusWarning> {
     let waiting_since =
         replica.waiting_since.filter(|_| replication_lag(replica, now) > replica.within)?;
     let newest = replica.newest.map_or("it has no snapshots yet".to_owned(), |id| {
@@ -353,7 +360,7 @@ fn snapshot_lag_warning(replica: &CopiesSeen, now: DateTime<Utc>) -> Option<Stat
 /// Returns a warning if replication of the change archive exceeds the target lag.
 fn archive_lag_warning(
     state: &ObservedState,
-    changes: &ChangesSeen,
+    changes: &ArchiveReplication,
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
     let within = state.replicas.get(&changes.repository)?.within;
@@ -374,7 +381,7 @@ fn archive_lag_warning(
 /// Returns `None` before the first listing of the repository, and if the snapshot only appears old
 /// because of clock skew, which has its own warning.
 fn overdue_warning(
-    agent: &About,
+    agent: &AgentInfo,
     state: &ObservedState,
     snapshot: Option<Candidate>,
     newest: &NewestStatus,
@@ -424,12 +431,12 @@ fn age_by_store_clock(
     now: DateTime<Utc>,
 ) -> Option<Duration> {
     let taken_at = match snapshot.taken {
-        Taken::At(time) => time,
-        Taken::Ahead { stored_at } => {
+        SnapshotTime::At(time) => time,
+        SnapshotTime::Ahead { stored_at } => {
             let corrected_time = snapshot.id.time().checked_sub_signed(skew)?;
             stored_at.filter(|stored_at| corrected_time.signed_duration_since(stored_at) <= SKEW)?
         }
-        Taken::Unknown => return None,
+        SnapshotTime::Unknown => return None,
     };
     Some(now.checked_sub_signed(skew)?.signed_duration_since(taken_at).to_std().unwrap_or_default())
 }
@@ -443,7 +450,7 @@ fn store_status(state: &ObservedState) -> StoreStatus {
     }
 }
 
-fn schedule_status(state: &ObservedState, schedule: &ScheduleSeen) -> ScheduleStatus {
+fn schedule_status(state: &ObservedState, schedule: &ScheduleState) -> ScheduleStatus {
     ScheduleStatus {
         name: schedule.name.clone(),
         cron: schedule.cron.clone(),
@@ -454,7 +461,7 @@ fn schedule_status(state: &ObservedState, schedule: &ScheduleSeen) -> ScheduleSt
     }
 }
 
-fn member_status(state: &ObservedState, member: &MemberSeen) -> MemberStatus {
+fn member_status(state: &ObservedState, member: &ObservedMember) -> MemberStatus {
     let response = member.state.as_ref().ok();
     MemberStatus {
         id: member.id,

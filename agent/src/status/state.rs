@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::LastChange;
-use etcdr_operations::drill_reports::KeptDrills;
+use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_repository::Candidate;
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;
@@ -25,8 +25,8 @@ use super::Limits;
 use super::conditions::{self as kinds, Cause, Conditions};
 use super::history::SnapshotHistory;
 use crate::event::{
-    Captured, CatalogSeen, ChangesSeen, CopiesSeen, Event, FailureCause, MemberSeen, PruneSeen,
-    ScheduleSeen,
+    ArchiveReplication, CapturedSnapshot, CatalogSummary, Event, FailureCause, ObservedMember,
+    PruneSummary, ScheduleState, SnapshotReplication,
 };
 use store::EncryptionRecipients;
 
@@ -37,13 +37,13 @@ const MAX_LIST_ENTRIES: usize = 64;
 #[derive(Debug)]
 pub(super) struct ObservedState {
     pub(super) limits: Limits,
-    pub(super) members: Vec<MemberSeen>,
+    pub(super) members: Vec<ObservedMember>,
     /// The time at which the members were last polled.
     pub(super) members_polled_at: Option<DateTime<Utc>>,
     /// The quorum state of the cluster, or `None` if it is unknown.
     pub(super) quorum: Option<Quorum>,
     pub(super) alarms: Vec<Alarm>,
-    pub(super) schedules: Vec<ScheduleSeen>,
+    pub(super) schedules: Vec<ScheduleState>,
     /// The totals from the last listing of the repository.
     pub(super) stored: Option<StoredStatus>,
     /// The time of the last successful request to the storage backend.
@@ -71,7 +71,7 @@ pub(super) struct ObservedState {
     pub(super) last_failure: Option<FailureStatus>,
     pub(super) last_verify: Option<VerifyStatus>,
     pub(super) last_prune: Option<PruneStatus>,
-    pub(super) drills: Arc<KeptDrills>,
+    pub(super) drills: Arc<StoredDrills>,
     pub(super) quota: Option<QuotaStatus>,
     pub(super) certificates: Vec<CertificateStatus>,
     /// The encryption recipients for new snapshots.
@@ -81,9 +81,9 @@ pub(super) struct ObservedState {
     /// The state of the change archive.
     pub(super) stream: Option<StreamStatus>,
     /// The progress of snapshot replication, by repository name.
-    pub(super) replicas: BTreeMap<String, CopiesSeen>,
+    pub(super) replicas: BTreeMap<String, SnapshotReplication>,
     /// The progress of change archive replication by this agent, by repository name.
-    pub(super) replicated_changes: BTreeMap<String, ChangesSeen>,
+    pub(super) replicated_changes: BTreeMap<String, ArchiveReplication>,
     /// The newest restorable snapshot of each secondary repository, by name.
     pub(super) secondary_snapshots: BTreeMap<String, Candidate>,
     /// The members whose hash differed from the majority's in the last consistency check.
@@ -196,7 +196,7 @@ impl ObservedState {
                 self.record_store_success(now);
             }
             Event::PruneFailed { error } => {
-                let empty = prune_status(&PruneSeen::default(), now);
+                let empty = prune_status(&PruneSummary::default(), now);
                 self.last_prune = Some(PruneStatus { error: Some(error.clone()), ..empty });
                 let text = format!("Pruning failed: {error}");
                 self.conditions.raise(&kinds::PRUNE_FAILED, "", text, now);
@@ -294,7 +294,7 @@ impl ObservedState {
     }
 
     /// Records a listing of the repository, and clears the conditions that it makes obsolete.
-    fn record_listing(&mut self, catalog: &CatalogSeen, now: DateTime<Utc>) {
+    fn record_listing(&mut self, catalog: &CatalogSummary, now: DateTime<Utc>) {
         self.stored = Some(StoredStatus {
             snapshots: catalog.snapshots,
             bytes: catalog.images.listed,
@@ -313,7 +313,7 @@ impl ObservedState {
     }
 
     /// Records a snapshot that this agent has saved, and raises or clears the related conditions.
-    fn record_snapshot(&mut self, captured: &Captured, now: DateTime<Utc>) {
+    fn record_snapshot(&mut self, captured: &CapturedSnapshot, now: DateTime<Utc>) {
         self.capture = None;
         self.history.record_snapshot(captured, now);
         self.local_cluster_id = captured.manifest.cluster_id.or(self.local_cluster_id);
@@ -357,7 +357,7 @@ impl ObservedState {
             );
         }
 
-        if let Some(hash_kv) = manifest.compared() {
+        if let Some(hash_kv) = manifest.compared_hashes() {
             self.inconsistent_members = hash_kv
                 .dissented
                 .iter()
@@ -461,12 +461,12 @@ fn truncate_text(text: &str) -> String {
     text.chars().take(500).collect()
 }
 
-fn prune_status(totals: &PruneSeen, at: DateTime<Utc>) -> PruneStatus {
-    let PruneSeen { kept, deleted, swept, bytes, withheld } = *totals;
+fn prune_status(totals: &PruneSummary, at: DateTime<Utc>) -> PruneStatus {
+    let PruneSummary { kept, deleted, swept, bytes, withheld } = *totals;
     PruneStatus { at, kept, deleted, swept, bytes, withheld, error: None }
 }
 
 /// Returns a member's name, or its ID if it has no name yet.
-fn member_display_name(member: &MemberSeen) -> String {
+fn member_display_name(member: &ObservedMember) -> String {
     if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, LastingMember, Status};
-use etcdr_operations::member::examine::mark;
-use etcdr_operations::member::join::{Obstacle, Others};
-use etcdr_operations::member::{MemberRecord, Order, aside, hindrance};
+use etcdr_node::{Client, ConnectOptions, DetachedMember, Status};
+use etcdr_operations::member::examine::mark_disk;
+use etcdr_operations::member::join::{Obstacle, OtherMembers};
+use etcdr_operations::member::{MemberRecord, Order, aside, find_startup_blocker};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, Message, NodePhase, RaftIndex, Subcommand, message};
 use tokio::time::{Instant, sleep};
@@ -35,7 +35,7 @@ enum MonitorOutcome {
 impl SupervisorLoop {
     /// Monitors a running member until it exits, an operator submits a request, or its cluster is
     /// recovered without it.
-    pub(super) async fn monitor_member(&mut self, mut member: Box<LastingMember>) -> NextAction {
+    pub(super) async fn monitor_member(&mut self, mut member: Box<DetachedMember>) -> NextAction {
         let started_at = Instant::now();
         let pid = member.id();
         let (reason, advice) = self.running_status(None);
@@ -44,7 +44,7 @@ impl SupervisorLoop {
         let mut last_served_at = Instant::now();
         let outcome = loop {
             tokio::select! {
-                exit_status = member.ended() => break MonitorOutcome::Exited(exit_status),
+                exit_status = member.wait_for_exit() => break MonitorOutcome::Exited(exit_status),
                 order = self.wait_for_order() => break MonitorOutcome::OrderReceived(order),
                 health = self.wait_and_probe() => {
                     let warning = match health {
@@ -113,7 +113,7 @@ impl SupervisorLoop {
         if is_crash_looping {
             why = format!("{why}, {count} times in a row");
         }
-        if let Some(cause) = hindrance(&self.supervisor.etcd) {
+        if let Some(cause) = find_startup_blocker(&self.supervisor.etcd) {
             why = format!("{why}: {cause}");
         }
         if is_crash_looping {
@@ -124,7 +124,7 @@ impl SupervisorLoop {
     }
 
     /// Removes the member from its cluster permanently, stops it, and moves its data aside.
-    async fn leave_cluster(&mut self, mut member: Box<LastingMember>) -> NextAction {
+    async fn leave_cluster(&mut self, mut member: Box<DetachedMember>) -> NextAction {
         let removal = async {
             let record = self.state_dir.record().map_err(|error| error.to_string())?;
             let record = record.ok_or_else(|| "the member list is not known yet".to_owned())?;
@@ -136,7 +136,7 @@ impl SupervisorLoop {
                 match request_removal(&connect, &record).await {
                     // etcd rejects membership changes until all members have been connected for a
                     // few seconds.
-                    Err(obstacle) if obstacle.passes() && Instant::now() < deadline => {
+                    Err(obstacle) if obstacle.is_transient() && Instant::now() < deadline => {
                         tracing::info!(%obstacle, "cannot leave the cluster yet; retrying");
                         sleep(PROBE_INTERVAL).await;
                     }
@@ -172,7 +172,8 @@ impl SupervisorLoop {
 
 /// Asks the other members to remove this member. Fails if they would lose quorum.
 async fn request_removal(connect: &ConnectOptions, record: &MemberRecord) -> Result<(), Obstacle> {
-    let others = Others::ask(connect, &other_client_urls(record), Some(record.member_id)).await?;
+    let others =
+        OtherMembers::query(connect, &other_client_urls(record), Some(record.member_id)).await?;
     others.leave(record.member_id).await
 }
 
@@ -271,7 +272,7 @@ impl SupervisorLoop {
         member: MemberId,
     ) -> MemberHealth {
         let promotion = async {
-            let peers = Others::ask(connect, &other_client_urls(record), None).await?;
+            let peers = OtherMembers::query(connect, &other_client_urls(record), None).await?;
             if peers.is_learner(member) { peers.promote(member).await.map(Some) } else { Ok(None) }
         };
         match promotion.await {
@@ -296,7 +297,7 @@ impl SupervisorLoop {
     /// cluster.
     fn has_moved(&self, record: Option<&MemberRecord>) -> bool {
         let recorded = record.and_then(|record| record.advertised.as_ref());
-        let configured = self.supervisor.etcd.advertised();
+        let configured = self.supervisor.etcd.advertised_peer_urls();
         recorded.is_some() && configured.is_some() && recorded != configured.as_ref()
     }
 
@@ -310,7 +311,7 @@ impl SupervisorLoop {
         members: &[Member],
         record: Option<&MemberRecord>,
     ) -> Option<MemberWarning> {
-        let configured = self.supervisor.etcd.advertised()?;
+        let configured = self.supervisor.etcd.advertised_peer_urls()?;
         let registered = registered_peer_urls(members, status.member_id)?;
         if registered == configured {
             return None;
@@ -330,7 +331,7 @@ impl SupervisorLoop {
             return Some((message, advice));
         }
 
-        match client.membership().move_to(id, configured).await {
+        match client.membership().update_peer_urls(id, configured).await {
             Ok(()) => {
                 tracing::warn!(
                     from = registered,
@@ -405,7 +406,7 @@ impl SupervisorLoop {
             return;
         }
 
-        let disk = mark(self.supervisor.etcd.data_dir(), &self.supervisor.disk_id);
+        let disk = mark_disk(self.supervisor.etcd.data_dir(), &self.supervisor.disk_id);
         let result = disk.and_then(|disk| {
             self.state_dir.write_record(&MemberRecord {
                 member_id: status.member_id,

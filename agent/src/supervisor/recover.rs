@@ -9,18 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::member::examine::mark;
-use etcdr_operations::member::join::{Obstacle, Others, Returning, Step};
-use etcdr_operations::member::moment::Folding;
-use etcdr_operations::member::recover::{Prepared, Proposal, Proposing, confirmed};
-use etcdr_operations::member::{Formation, MemberRecord, aside};
+use etcdr_operations::member::examine::mark_disk;
+use etcdr_operations::member::join::{Obstacle, OtherMembers, RejoiningMember, Step};
+use etcdr_operations::member::moment::PointInTimeImport;
+use etcdr_operations::member::recover::{
+    PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
+};
+use etcdr_operations::member::{MemberRecord, StartMode, aside};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::Repository;
 use etcdr_schemas::config::OnDataLoss;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::{
-    ClusterId, Hidden, MemberId, Message, NodePhase, RaftIndex, Subcommand, message,
+    ClusterId, MemberId, Message, NoProgress, NodePhase, RaftIndex, Subcommand, message,
 };
 use tokio::time::sleep;
 
@@ -130,7 +132,7 @@ impl SupervisorLoop {
         let declared = repository.declare_loss(cluster, &loss, signing_key.as_ref()).await;
         declared.map_err(|error| to_failure(&error))?;
 
-        let plan = confirmed(&repository, cluster, record.cluster_id).await;
+        let plan = read_confirmed_plan(&repository, cluster, record.cluster_id).await;
         let plan = plan.map_err(|error| to_failure(&error))?;
         if plan.is_some() || !settings.config.node.recover_unasked {
             return Ok(plan);
@@ -141,7 +143,7 @@ impl SupervisorLoop {
             repository.propose_recovery(cluster, &proposal.plan, signing_key.as_ref()).await;
         proposed.map_err(|error| to_failure(&error))?;
         // Read the plan back, because another supervisor's proposal may have been stored first.
-        let plan = confirmed(&repository, cluster, record.cluster_id).await;
+        let plan = read_confirmed_plan(&repository, cluster, record.cluster_id).await;
         plan.map_err(|error| to_failure(&error))
     }
 
@@ -154,16 +156,16 @@ impl SupervisorLoop {
     ) -> Result<Proposal, RecoveryFailure> {
         let settings = &self.supervisor.settings;
         let identities = settings.identities().map_err(|error| to_failure(&error))?;
-        let folding = Folding {
+        let folding = PointInTimeImport {
             settings,
             room: self.supervisor.etcd.data_dir().to_owned(),
             nonce: (self.supervisor.random)(),
             tool_version: self.supervisor.tool_version.clone(),
             clock: &*self.supervisor.clock,
-            progress: Arc::new(Hidden),
+            progress: Arc::new(NoProgress),
         };
 
-        let proposing = Proposing {
+        let proposing = ProposalRequest {
             repository,
             cluster: &settings.config.cluster,
             lost: lost_cluster,
@@ -171,7 +173,7 @@ impl SupervisorLoop {
             folding,
             given_up: &[],
             identities: &identities,
-            memory: &Memory::of(settings),
+            memory: &Memory::from_settings(settings),
             token: format!("etcdr-{}", self.supervisor.disk_id),
             now,
         };
@@ -256,15 +258,16 @@ impl SupervisorLoop {
         &self,
         repository: &Repository,
         plan: &RecoveryPlan,
-    ) -> Result<Prepared, RecoveryFailure> {
+    ) -> Result<PreparedRestore, RecoveryFailure> {
         let settings = &self.supervisor.settings;
         let identities = settings.identities().map_err(|error| to_failure(&error))?;
         let etcd = &self.supervisor.etcd;
         let cluster = &settings.config.cluster;
-        let memory = Memory::of(settings);
+        let memory = Memory::from_settings(settings);
         let now = (self.supervisor.clock)();
         let prepared =
-            Prepared::new(repository, (cluster, plan), etcd, &identities, &memory, now).await;
+            PreparedRestore::new(repository, (cluster, plan), etcd, &identities, &memory, now)
+                .await;
         prepared.map_err(|error| to_failure(&error))
     }
 
@@ -282,7 +285,7 @@ impl SupervisorLoop {
             if config.repository.public_key.is_none() {
                 drop(self.validate_plan(repository, &latest).await?);
             }
-            let next = confirmed(repository, &config.cluster, latest.cluster_id).await;
+            let next = read_confirmed_plan(repository, &config.cluster, latest.cluster_id).await;
             match next.map_err(|error| to_failure(&error))? {
                 Some(next) => latest = next,
                 None => break,
@@ -308,13 +311,13 @@ impl SupervisorLoop {
             )
         };
 
-        let recorded = repository.note_started(cluster, plan, &member_name).await;
+        let recorded = repository.record_started(cluster, plan, &member_name).await;
         recorded.map_err(|error| to_failure(&error))?;
 
         let member = plan.members.iter().find(|member| member.name == member_name);
         let member_id = member.map_or(record.member_id, |member| member.id);
-        let disk =
-            mark(self.supervisor.etcd.data_dir(), &self.supervisor.disk_id).map_err(io_failure)?;
+        let disk = mark_disk(self.supervisor.etcd.data_dir(), &self.supervisor.disk_id)
+            .map_err(io_failure)?;
         let new_record = MemberRecord {
             member_id,
             cluster_id: plan.cluster_id,
@@ -328,7 +331,7 @@ impl SupervisorLoop {
             at: (self.supervisor.clock)(),
         };
         self.state_dir.write_record(&new_record).map_err(io_failure)?;
-        Ok(NextAction::Start(Formation::Continued))
+        Ok(NextAction::Start(StartMode::Continued))
     }
 
     /// Completes an interrupted recovery, if the unrecognized data in the data directory was
@@ -387,7 +390,8 @@ impl SupervisorLoop {
 
         let endpoints = plan.members.iter().flat_map(|member| member.client_urls.clone());
         let connect = settings.own_member().ok()?;
-        let others = Others::ask(&connect, &endpoints.collect::<Vec<_>>(), None).await.ok()?;
+        let others =
+            OtherMembers::query(&connect, &endpoints.collect::<Vec<_>>(), None).await.ok()?;
         if others.cluster_id() != plan.cluster_id {
             return None;
         }
@@ -429,7 +433,7 @@ impl SupervisorLoop {
         let endpoints: Vec<String> = endpoints.iter().cloned().chain(recorded_urls).collect();
         // This member never belonged to a recovered cluster, so its old IDs do not apply there.
         let previous = record.as_ref().filter(|_| recovered_cluster.is_none());
-        let mut returning = Returning {
+        let mut returning = RejoiningMember {
             name: self.supervisor.etcd.name(),
             peer_urls: self.supervisor.etcd.peer_urls(),
             lost: previous.map(|record| record.member_id),
@@ -441,7 +445,7 @@ impl SupervisorLoop {
                 Ok(Step::Start { member, cluster, members, initial_cluster }) => {
                     let ids = (member, cluster);
                     return match self.prepare_new_member(reason, record.as_ref(), ids, members) {
-                        Ok(()) => NextAction::Start(Formation::Joining(initial_cluster)),
+                        Ok(()) => NextAction::Start(StartMode::Joining(initial_cluster)),
                         Err(error) => self.retry_soon(
                             &error.to_string(),
                             "Fix the reported error. The supervisor retries automatically.",
@@ -464,7 +468,7 @@ impl SupervisorLoop {
                     let reason = format!("{reason}; {obstacle}");
                     return self.retry_with_backoff(reason, Message::default());
                 }
-                Err(obstacle) if obstacle.passes() => {
+                Err(obstacle) if obstacle.is_transient() => {
                     let reason = format!("{reason}; {obstacle}");
                     self.report_status(NodePhase::Joining, &reason, "", None);
                     sleep(REJOIN_POLL_INTERVAL).await;
@@ -482,15 +486,15 @@ impl SupervisorLoop {
     /// part of it.
     async fn run_rejoin_step(
         &mut self,
-        returning: &mut Returning,
+        returning: &mut RejoiningMember,
         endpoints: &[String],
         is_requested: bool,
     ) -> Result<Step, Obstacle> {
         let connect = self.supervisor.settings.own_member();
         let connect = connect.map_err(|error| Obstacle::NoCluster(error.to_string()))?;
-        let others = Others::ask(&connect, endpoints, None).await?;
+        let others = OtherMembers::query(&connect, endpoints, None).await?;
         if is_requested && returning.lost.is_none() {
-            returning.lost = others.namesake(returning);
+            returning.lost = others.find_by_name_and_peer_urls(returning);
         }
 
         let step = others.next(returning)?;
@@ -519,7 +523,7 @@ impl SupervisorLoop {
         }
 
         create_data_dir(data_dir)?;
-        let disk = mark(data_dir, &self.supervisor.disk_id)?;
+        let disk = mark_disk(data_dir, &self.supervisor.disk_id)?;
         let new_record = MemberRecord {
             member_id,
             cluster_id,

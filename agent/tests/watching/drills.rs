@@ -6,7 +6,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_agent::event::Event;
 use etcdr_agent::metrics::Metrics;
 use etcdr_agent::pages;
-use etcdr_operations::drill_reports::KeptDrills;
+use etcdr_operations::drill_reports::StoredDrills;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillVerdict};
 use etcdr_schemas::{ClusterName, DrillId};
 use serde_json::{Value, json};
@@ -96,7 +96,7 @@ pub fn drill_report(at: DateTime<Utc>, verdict: DrillVerdict, scale: f64) -> Dri
 }
 
 /// Returns a history with the drill `last`, preceded by one drill per night for `nights` nights.
-pub fn drill_history(last: DrillReport, nights: i64) -> KeptDrills {
+pub fn drill_history(last: DrillReport, nights: i64) -> StoredDrills {
     let earlier_drill = |days_ago: i64| {
         let verdict = match days_ago {
             9 => DrillVerdict::NotCarriedOut,
@@ -111,10 +111,10 @@ pub fn drill_history(last: DrillReport, nights: i64) -> KeptDrills {
     let drills =
         std::iter::once(last.summarised()).chain((1..=nights).map(earlier_drill)).collect();
     let history = DrillHistory { cluster, drills, ..DrillHistory::default() };
-    KeptDrills { newest: Some(last), history }
+    StoredDrills { newest: Some(last), history }
 }
 
-fn render_page(drills: &KeptDrills) -> String {
+fn render_page(drills: &StoredDrills) -> String {
     pages::render_drill(drills.newest.as_ref().unwrap(), &drills.history, noon())
 }
 
@@ -200,7 +200,7 @@ fn status_and_metrics_report_the_last_passed_drill_and_later_failures() {
     status.apply(&Event::Drills(Arc::new(proven)), noon());
     let report = status.report(noon());
     let drills = report.drills.as_ref().unwrap();
-    let summary = pages::format::proven(drills, noon());
+    let summary = pages::format::last_passed_drill(drills, noon());
     assert_eq!(
         summary,
         "last passed 2 h 59 min ago (snapshot from 08:13, 0 differences, recovery time 22 s)"

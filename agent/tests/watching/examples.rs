@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use etcdr_agent::metrics::{CLUSTERS_TABLE, Row, TABLE};
+use etcdr_agent::metrics::{CLUSTERS_TABLE, MetricDefinition, TABLE};
 use etcdr_schemas::report::ProblemKind;
 use serde_json::Value;
 
@@ -170,7 +170,7 @@ fn every_metric_is_documented() {
          |---|---|---|---|\n",
     );
 
-    let format_row = |row: Row| {
+    let format_row = |row: MetricDefinition| {
         let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
         format!("| `{}` | {} | {} | {} |\n", row.name, row.kind, labels.join(", "), row.help)
     };

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{ArchiveSeen, Event, MemberSeen};
+use etcdr_agent::event::{ArchiveUpdate, Event, ObservedMember};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
-use etcdr_operations::archive::Archived;
+use etcdr_operations::archive::ArchiveProgress;
 use etcdr_operations::key_pairs::{KeyFault, KeyPair};
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
@@ -23,9 +23,9 @@ use crate::samples::{
 
 /// Returns a poll result in which the members at `indexes` are unreachable.
 fn members_down(indexes: &[usize]) -> Event {
-    let mark_if_down = |(index, member): (usize, MemberSeen)| {
+    let mark_if_down = |(index, member): (usize, ObservedMember)| {
         if indexes.contains(&index) {
-            MemberSeen { state: Err("connection refused".into()), ..member }
+            ObservedMember { state: Err("connection refused".into()), ..member }
         } else {
             member
         }
@@ -282,7 +282,7 @@ fn page_shows_each_error_only_once() {
             scenarios().into_iter().find(|other| other.name == scenario).unwrap().build_agent();
         if scenario != "etcd is down" {
             status.apply(&Event::PruneFailed { error: error.to_owned() }, noon());
-            status.apply(&Event::Stream(ArchiveSeen::Failed(error.to_owned())), noon());
+            status.apply(&Event::Stream(ArchiveUpdate::Failed(error.to_owned())), noon());
         }
 
         let text = strip_markup(&pages::render(&status.report(noon())));
@@ -336,17 +336,23 @@ fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
 fn archived(seconds: i64) -> Event {
     let history = etcdr_schemas::stream::HistoryId { cluster_id: ClusterId(7), number: 0 };
     let until = Some(noon() - TimeDelta::seconds(seconds));
-    let archived =
-        Archived { history, durable: Revision(9), behind: 0, until, writes: true, compared: None };
-    Event::Stream(ArchiveSeen::Archived(archived))
+    let archived = ArchiveProgress {
+        history,
+        durable: Revision(9),
+        behind: 0,
+        until,
+        writes: true,
+        compared: None,
+    };
+    Event::Stream(ArchiveUpdate::Archived(archived))
 }
 
 #[test]
 fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
     let snapshot = "snapshot taken at";
     let archive = "changes archived up to";
-    let archive_failed = || Event::Stream(ArchiveSeen::Failed("503".to_owned()));
-    let archive_deleted = || Event::Stream(ArchiveSeen::Lost("deleted".to_owned()));
+    let archive_failed = || Event::Stream(ArchiveUpdate::Failed("503".to_owned()));
+    let archive_deleted = || Event::Stream(ArchiveUpdate::Lost("deleted".to_owned()));
     let listed =
         |minutes, suspect| catalog(vec![listed_snapshot(minutes_ago(minutes), suspect)], 1);
     let recent = || listed(12, false);
@@ -365,7 +371,7 @@ fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
         (vec![recent(), archived(300), archive_failed()], "5 min", archive),
         (vec![recent(), archived(3600), archive_failed()], "12 min", snapshot),
         (vec![recent(), archived(3), archive_deleted()], "12 min", snapshot),
-        (vec![recent(), archived(3), Event::Stream(ArchiveSeen::Off)], "12 min", snapshot),
+        (vec![recent(), archived(3), Event::Stream(ArchiveUpdate::Off)], "12 min", snapshot),
         (vec![recent(), archived(3), snapshot_saved(None, noon(), &[])], "0 s", snapshot),
         (
             vec![recent(), replica_progress(60, None, None), bucket_gone()],
@@ -397,7 +403,7 @@ fn deleted_changes_no_longer_count_as_archived() {
     let status = healthy_agent();
     status.apply(&archived(0), noon());
 
-    status.apply(&Event::Stream(ArchiveSeen::Lost("deleted".to_owned())), noon());
+    status.apply(&Event::Stream(ArchiveUpdate::Lost("deleted".to_owned())), noon());
 
     let report = status.report(noon());
     assert!(report.has_warning(&["stream.late"]));

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcdr_agent::event::{ArchiveSeen, ChangesSeen, Event};
+use etcdr_agent::event::{ArchiveReplication, ArchiveUpdate, Event};
 use etcdr_agent::metrics::{Metrics, TABLE};
-use etcdr_operations::archive::Archived;
+use etcdr_operations::archive::ArchiveProgress;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{CertificateStatus, DrillVerdict, StatusReport};
 use etcdr_schemas::stream::{HistoryId, StreamHash};
@@ -36,8 +36,9 @@ fn table_lists_exactly_the_exported_metrics() {
     let history = HistoryId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
     let durable = Revision(7);
     let compared = Some(Revision(6));
-    let archived = Archived { history, durable, behind: 0, until: None, writes: true, compared };
-    status.apply(&Event::Stream(ArchiveSeen::Archived(archived)), noon());
+    let archived =
+        ArchiveProgress { history, durable, behind: 0, until: None, writes: true, compared };
+    status.apply(&Event::Stream(ArchiveUpdate::Archived(archived)), noon());
 
     let hash = StreamHash {
         revision: Revision(7),
@@ -46,9 +47,9 @@ fn table_lists_exactly_the_exported_metrics() {
         agreed: Vec::new(),
         dissented: Vec::new(),
     };
-    status.apply(&Event::Stream(ArchiveSeen::Compared(hash)), noon());
+    status.apply(&Event::Stream(ArchiveUpdate::Compared(hash)), noon());
 
-    let copied = ChangesSeen {
+    let copied = ArchiveReplication {
         repository: "second".to_owned(),
         copies: true,
         until: Some(noon()),

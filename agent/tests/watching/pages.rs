@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{ArchiveSeen, Event};
+use etcdr_agent::event::{ArchiveUpdate, Event};
 use etcdr_agent::metrics::Metrics;
 use etcdr_agent::pages::{self, Pages};
 use etcdr_agent::status::AgentStatus;
-use etcdr_operations::archive::{Archived, ArchivedTimes};
+use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_repository::DeletedSnapshot;
 use etcdr_schemas::report::{PeriodKind, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision};
@@ -118,7 +118,7 @@ fn archiving_agent() -> AgentStatus {
         let lag_seconds = if minute == 300 { 90 } else { 3 + minute / 5 % 7 };
         let until = Some(now - TimeDelta::seconds(lag_seconds));
         let history = etcdr_schemas::stream::HistoryId { cluster_id: ClusterId(1), number: 0 };
-        let archived = Archived {
+        let archived = ArchiveProgress {
             history,
             durable: Revision(8_412_399),
             behind: 0,
@@ -126,9 +126,10 @@ fn archiving_agent() -> AgentStatus {
             writes: true,
             compared: None,
         };
-        status.apply(&Event::Stream(ArchiveSeen::Archived(archived)), now);
+        status.apply(&Event::Stream(ArchiveUpdate::Archived(archived)), now);
     }
-    status.apply(&Event::Stream(ArchiveSeen::Kept(ArchivedTimes { periods, lost: None })), noon());
+    status
+        .apply(&Event::Stream(ArchiveUpdate::Kept(ArchivedTimes { periods, lost: None })), noon());
     status
 }
 
@@ -148,7 +149,7 @@ fn page_shows_archive_lag_and_gaps() {
     // The bar extends to the latest archived change, not only to the last listing.
     assert!(page.contains("to 2026-11-24 11:59:57"), "{page}");
 
-    status.apply(&Event::Stream(ArchiveSeen::Failed("no <room>".to_owned())), noon());
+    status.apply(&Event::Stream(ArchiveUpdate::Failed("no <room>".to_owned())), noon());
     let page = pages::render(&status.report(noon()));
     assert!(page.contains("Not archiving</span></span><span>no &lt;room"), "{page}");
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_agent::event::{
-    Captured, CatalogSeen, CopiesSeen, CopyFailure, Event, FailureCause, MemberSeen, MemberState,
-    PruneSeen, ScheduleSeen, SnapshotSeen,
+    CapturedSnapshot, CatalogSummary, CopyFailure, Event, FailureCause, ListedSnapshot,
+    MemberState, ObservedMember, PruneSummary, ScheduleState, SnapshotReplication,
 };
-use etcdr_agent::status::{About, AgentStatus, Limits};
+use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
 use etcdr_operations::capture::{LineageRemarks, Stages};
-use etcdr_repository::{Candidate, Clusters, ImageBytes, Proof, Taken};
+use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::report::{Level, Verdict};
@@ -30,7 +30,7 @@ pub fn minutes_ago(minutes: i64) -> DateTime<Utc> {
 
 /// Returns the status of an agent that has not emitted any events.
 pub fn new_agent(name: &str) -> AgentStatus {
-    let info = About {
+    let info = AgentInfo {
         name: name.to_owned(),
         cluster: "prod-eu".parse().unwrap(),
         repository: Some("s3://backups/etcd".to_owned()),
@@ -81,7 +81,7 @@ pub fn snapshot_saved(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str
         read_back: Duration::from_secs(1),
         commit: Duration::from_millis(60),
     };
-    let captured = Captured {
+    let captured = CapturedSnapshot {
         schedule: schedule.map(str::to_owned),
         manifest: manifest(at, suspect),
         stages,
@@ -106,25 +106,25 @@ pub fn store_failed(error: &str, write: bool) -> Event {
     Event::StoreFailed { error: error.to_owned(), next, next_parts: Vec::new(), write, gone: false }
 }
 
-pub fn listed_snapshot(at: DateTime<Utc>, suspect: bool) -> SnapshotSeen {
+pub fn listed_snapshot(at: DateTime<Utc>, suspect: bool) -> ListedSnapshot {
     let candidate = Candidate {
         id: snapshot_id(at),
-        taken: Taken::captured(&snapshot_id(at), None, noon()),
+        taken: SnapshotTime::captured(&snapshot_id(at), None, noon()),
         cluster_id: Some(ClusterId(7)),
         imported: false,
         stored_size: 110 << 20,
-        proof: if suspect { Proof::Suspect } else { Proof::ReadBack },
+        proof: if suspect { VerificationStatus::Suspect } else { VerificationStatus::ReadBack },
     };
     let compared_at = Some(noon() - TimeDelta::hours(5));
-    SnapshotSeen { candidate, schedule: Some("hourly".into()), compared_at }
+    ListedSnapshot { candidate, schedule: Some("hourly".into()), compared_at }
 }
 
 /// Returns the event for a listing that contains `newest`, out of `snapshots` in total.
-pub fn catalog(newest: Vec<SnapshotSeen>, snapshots: u64) -> Event {
+pub fn catalog(newest: Vec<ListedSnapshot>, snapshots: u64) -> Event {
     let candidates: Vec<_> = newest.iter().map(|snapshot| snapshot.candidate).collect();
     let images = ImageBytes { listed: snapshots * (118 << 20), ..ImageBytes::default() };
-    let clusters = Clusters::of(&candidates);
-    Event::Catalog(CatalogSeen { snapshots, images, deleted: Vec::new(), newest, clusters })
+    let clusters = Clusters::from_snapshots(&candidates);
+    Event::Catalog(CatalogSummary { snapshots, images, deleted: Vec::new(), newest, clusters })
 }
 
 /// Returns a replication event. The replica's newest snapshot is `newest_minutes` old, and a newer
@@ -139,7 +139,7 @@ pub fn replica_progress(
         next: "Look at that store.".to_owned(),
         next_parts: Vec::new(),
     });
-    Event::Copies(CopiesSeen {
+    Event::Copies(SnapshotReplication {
         repository: "second".to_owned(),
         url: "s3://second".to_owned(),
         newest: Some(snapshot_id(minutes_ago(newest_minutes))),
@@ -150,7 +150,7 @@ pub fn replica_progress(
     })
 }
 
-pub fn member(id: u64, name: &str, leader: bool, own: bool) -> MemberSeen {
+pub fn member(id: u64, name: &str, leader: bool, own: bool) -> ObservedMember {
     let state = MemberState {
         version: "3.5.16".into(),
         leader,
@@ -162,7 +162,7 @@ pub fn member(id: u64, name: &str, leader: bool, own: bool) -> MemberSeen {
         errors: Vec::new(),
         cluster_id: ClusterId(7),
     };
-    MemberSeen {
+    ObservedMember {
         id: MemberId(id),
         name: name.into(),
         own,
@@ -173,7 +173,7 @@ pub fn member(id: u64, name: &str, leader: bool, own: bool) -> MemberSeen {
 }
 
 /// Returns three reachable members. The first is the leader, and the second is the local member.
-pub fn members() -> Vec<MemberSeen> {
+pub fn members() -> Vec<ObservedMember> {
     vec![
         member(0x8e9e_05c5_2164_694d, "etcd-0", true, false),
         member(0x91bc_3c39_8fb3_c146, "etcd-1", false, true),
@@ -181,15 +181,15 @@ pub fn members() -> Vec<MemberSeen> {
     ]
 }
 
-pub fn schedule(name: &str, cron: &str, in_minutes: i64, paused: bool) -> ScheduleSeen {
+pub fn schedule(name: &str, cron: &str, in_minutes: i64, paused: bool) -> ScheduleState {
     let next = (!paused).then(|| minutes_ago(-in_minutes));
-    ScheduleSeen { name: name.into(), cron: cron.into(), next, paused, paused_for_all: None }
+    ScheduleState { name: name.into(), cron: cron.into(), next, paused, paused_for_all: None }
 }
 
 /// Returns an agent whose newest snapshot is 12 minutes old and that has no warnings.
 pub fn healthy_agent() -> AgentStatus {
     let status = new_agent("etcd-1");
-    let pruned = PruneSeen { kept: 96, deleted: 3, swept: 0, bytes: 354 << 20, withheld: 0 };
+    let pruned = PruneSummary { kept: 96, deleted: 3, swept: 0, bytes: 354 << 20, withheld: 0 };
     status.apply(&Event::Pruned(pruned), minutes_ago(95));
 
     let hourly = (1..30).map(|hour| listed_snapshot(minutes_ago(hour * 60 + 12), false));

@@ -2,9 +2,9 @@
 
 use chrono::TimeDelta;
 use etcdr_agent::event::{
-    ClaimOutcome, Event, FailureCause, MemberSeen, ScheduleSeen, SnapshotSeen,
+    ClaimOutcome, Event, FailureCause, ListedSnapshot, ObservedMember, ScheduleState,
 };
-use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, Taken};
+use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, SnapshotTime};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{Level, StatusReport, TimelineOutcome, Verdict};
@@ -110,30 +110,30 @@ fn listing_adds_snapshots_of_other_agents_and_removes_missing_ones() {
 
 #[test]
 fn newest_snapshot_must_be_from_this_cluster_and_reliably_dated_to_be_on_target() {
-    let future_dated = |minutes: i64| SnapshotSeen {
+    let future_dated = |minutes: i64| ListedSnapshot {
         candidate: Candidate {
-            taken: Taken::Ahead { stored_at: Some(minutes_ago(5)) },
+            taken: SnapshotTime::Ahead { stored_at: Some(minutes_ago(5)) },
             ..listed_snapshot(minutes_ago(-minutes), false).candidate
         },
         ..listed_snapshot(minutes_ago(-minutes), false)
     };
-    let from_cluster = |cluster: u64, snapshot: SnapshotSeen| SnapshotSeen {
+    let from_cluster = |cluster: u64, snapshot: ListedSnapshot| ListedSnapshot {
         candidate: Candidate { cluster_id: Some(ClusterId(cluster)), ..snapshot.candidate },
         ..snapshot
     };
-    let imported = |snapshot: SnapshotSeen| SnapshotSeen {
+    let imported = |snapshot: ListedSnapshot| ListedSnapshot {
         candidate: Candidate { imported: true, ..snapshot.candidate },
         ..snapshot
     };
-    let undated = |snapshot: SnapshotSeen| SnapshotSeen {
-        candidate: Candidate { taken: Taken::Unknown, imported: true, ..snapshot.candidate },
+    let undated = |snapshot: ListedSnapshot| ListedSnapshot {
+        candidate: Candidate { taken: SnapshotTime::Unknown, imported: true, ..snapshot.candidate },
         ..snapshot
     };
 
     let month = 30 * 24 * 60;
     /// The name of the case, the listed snapshots, the expected newest snapshot (in minutes before
     /// noon), its expected age in minutes, and whether it is on target.
-    type Case = (&'static str, Vec<SnapshotSeen>, Option<i64>, Option<u64>, bool);
+    type Case = (&'static str, Vec<ListedSnapshot>, Option<i64>, Option<u64>, bool);
     let cases: [Case; 7] = [
         ("honest", vec![listed_snapshot(minutes_ago(60), false)], Some(60), Some(60), true),
         (
@@ -203,7 +203,7 @@ fn recent_snapshot_with_a_lower_revision_is_reported_as_a_rollback() {
     let snapshot_at = |minutes: i64, revision: i64| {
         let id = SnapshotId::new(minutes_ago(minutes), Revision(revision), 1);
         let snapshot = listed_snapshot(minutes_ago(minutes), false);
-        SnapshotSeen { candidate: Candidate { id, ..snapshot.candidate }, ..snapshot }
+        ListedSnapshot { candidate: Candidate { id, ..snapshot.candidate }, ..snapshot }
     };
 
     let status = new_agent("a");
@@ -264,7 +264,7 @@ fn cluster_revision_below_a_snapshot_for_two_polls_is_a_rollback() {
 /// A later check that belongs to another cluster, or is dated in the future, must be ignored.
 #[test]
 fn last_consistency_check_ignores_other_clusters_and_future_dates() {
-    let compared_snapshot = |cluster: u64, hours: i64| SnapshotSeen {
+    let compared_snapshot = |cluster: u64, hours: i64| ListedSnapshot {
         candidate: Candidate {
             cluster_id: Some(ClusterId(cluster)),
             ..listed_snapshot(minutes_ago(10), false).candidate
@@ -301,7 +301,7 @@ fn last_consistency_check_ignores_other_clusters_and_future_dates() {
 
 #[test]
 fn interleaved_clusters_raise_an_urgent_warning_until_one_remains() {
-    let snapshot_of = |cluster: u64, minutes: i64| SnapshotSeen {
+    let snapshot_of = |cluster: u64, minutes: i64| ListedSnapshot {
         candidate: Candidate {
             cluster_id: Some(ClusterId(cluster)),
             ..listed_snapshot(minutes_ago(minutes), false).candidate
@@ -401,8 +401,9 @@ fn readiness_follows_etcd_and_the_store() {
     let report = status.report(noon());
     assert!(report.ready && warning_codes(&report).contains(&"member.own_down"), "{report:#?}");
 
-    let polled =
-        members().into_iter().map(|member| MemberSeen { state: Err("refused".into()), ..member });
+    let polled = members()
+        .into_iter()
+        .map(|member| ObservedMember { state: Err("refused".into()), ..member });
     status.apply(&Event::Members(polled.collect()), noon());
     let reason = "all etcd members are unreachable; local member: refused";
     assert_eq!(status.report(noon()).not_ready, [reason]);
@@ -420,9 +421,9 @@ fn readiness_follows_etcd_and_the_store() {
     assert!(!status.report(noon()).ready);
 }
 
-fn paused_on_all_agents(schedule: ScheduleSeen) -> ScheduleSeen {
+fn paused_on_all_agents(schedule: ScheduleState) -> ScheduleState {
     let pause = SharedPause { schedule: None, by: "etcd-2".into(), since: minutes_ago(90) };
-    ScheduleSeen { paused_for_all: Some(pause), ..schedule }
+    ScheduleState { paused_for_all: Some(pause), ..schedule }
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_agent::{DrillProgram, Notice, Outside};
-use etcdr_node::Surroundings;
+use etcdr_agent::{AgentEnvironment, DrillProgram, Notice};
+use etcdr_node::SpawnOptions;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::ExitCode;
 use sd_notify::NotifyState;
@@ -98,8 +98,8 @@ impl Request {
                 let client = agent.files.connect(agent.agent.as_deref(), global).await?;
                 let (lines, is_complete) = client.defragment(force).await?;
                 match lines.as_slice() {
-                    [] => output::say("no member needed defragmentation"),
-                    lines => output::lines(lines)?,
+                    [] => output::print_stderr("no member needed defragmentation"),
+                    lines => output::print_lines(lines)?,
                 }
                 Ok(if is_complete { ExitCode::Done } else { ExitCode::Failed })
             }
@@ -109,10 +109,10 @@ impl Request {
 
 /// Loads the agent's settings into `global`. They come only from the configuration file, never from
 /// flags.
-pub(in crate::commands) fn settle(global: &mut Global) -> Result<(), CliError> {
-    let path = global.config_path().ok_or_else(config::missing)?;
-    let settings = config::settings_of_agent(&path);
-    let settings = settings.map_err(|problems| config::invalid(&path, &problems))?;
+pub(in crate::commands) fn load_settings(global: &mut Global) -> Result<(), CliError> {
+    let path = global.config_path().ok_or_else(config::not_found_error)?;
+    let settings = config::load_agent_settings(&path);
+    let settings = settings.map_err(|problems| config::invalid_config_error(&path, &problems))?;
 
     global.cluster = settings.config.cluster.clone();
     *global.settings = settings;
@@ -122,10 +122,10 @@ pub(in crate::commands) fn settle(global: &mut Global) -> Result<(), CliError> {
 /// Rejects command-line flags for settings that an agent reads only from its configuration file.
 /// The corresponding environment variables are meant for other commands on the host, and are
 /// ignored.
-pub(in crate::commands) fn refuse_ignored(matches: &ArgMatches) -> Result<(), CliError> {
+pub(in crate::commands) fn reject_ignored_flags(matches: &ArgMatches) -> Result<(), CliError> {
     let is_on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let Some((_, flag, key)) =
-        agent_flags::REJECTED.into_iter().find(|(id, ..)| is_on_command_line(id))
+        agent_flags::REJECTED_FLAGS.into_iter().find(|(id, ..)| is_on_command_line(id))
     else {
         return Ok(());
     };
@@ -143,7 +143,7 @@ pub(in crate::commands) fn refuse_ignored(matches: &ArgMatches) -> Result<(), Cl
 
 impl Args {
     /// Returns `true` if this process runs the agent itself, rather than one of its subcommands.
-    pub(super) const fn runs(&self) -> bool {
+    pub(super) const fn is_daemon(&self) -> bool {
         self.request.is_none()
     }
 
@@ -152,9 +152,10 @@ impl Args {
             return request.run(global, &stop).await;
         }
 
-        let path = global.config_path().ok_or_else(config::missing)?;
-        begin(global, &path);
-        let environment = outside(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
+        let path = global.config_path().ok_or_else(config::not_found_error)?;
+        log_startup(global, &path);
+        let environment =
+            build_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
         let mut settings = (*global.settings).clone();
 
         if settings.config.has_etcd() {
@@ -162,7 +163,7 @@ impl Args {
         } else {
             // In monitor-only mode, drills run as commands, and store their reports in the same
             // place as other commands do.
-            settings.user_state = context::user_state();
+            settings.user_state = context::user_state_dir();
             etcdr_agent::night_watch::serve(settings, environment, &stop).await?;
         }
 
@@ -172,15 +173,15 @@ impl Args {
 }
 
 /// Initializes logging for a long-running process, and logs its startup message.
-pub(in crate::commands) fn begin(global: &Global, path: &Path) {
-    begin_log(global);
+pub(in crate::commands) fn log_startup(global: &Global, path: &Path) {
+    init_logging(global);
     let config = path.display();
     let version = context::VERSION;
-    tracing::info!(agent = name(global), %config, version, "starting");
+    tracing::info!(agent = agent_name(global), %config, version, "starting");
 }
 
 /// Initializes logging with the format and level in the agent's configuration.
-pub(in crate::commands) fn begin_log(global: &Global) {
+pub(in crate::commands) fn init_logging(global: &Global) {
     let agent = &global.settings.config.agent;
     let configured = if agent.log_format.is_json() { LogFormat::Json } else { LogFormat::Text };
     // Unlike other flags, `--log-format` overrides the file, because it does not affect backups.
@@ -189,27 +190,27 @@ pub(in crate::commands) fn begin_log(global: &Global) {
 }
 
 /// Returns the configured name of the agent, or else the host name.
-pub(in crate::commands) fn name(global: &Global) -> String {
-    global.settings.config.agent.name.clone().unwrap_or_else(machine_name)
+pub(in crate::commands) fn agent_name(global: &Global) -> String {
+    global.settings.config.agent.name.clone().unwrap_or_else(host_name)
 }
 
 /// Builds the agent's interface to this process, including the clock, randomness and the
 /// configuration loader.
-pub(in crate::commands) fn outside(
+pub(in crate::commands) fn build_environment(
     global: &Global,
     path: &Path,
     notify: impl Fn(Notice) + Send + Sync + 'static,
     watchdog: Option<Duration>,
-) -> Result<Outside> {
+) -> Result<AgentEnvironment> {
     let config_path = path.to_owned();
-    Ok(Outside {
+    Ok(AgentEnvironment {
         drill: drill_program(path)?,
-        load: Box::new(move || config::settings_of_agent(&config_path)),
-        name: name(global),
+        load: Box::new(move || config::load_agent_settings(&config_path)),
+        name: agent_name(global),
         instance: context::random_hex::<8>()?,
         tool_version: context::VERSION.to_owned(),
         clock: Arc::new(context::now),
-        random: Box::new(|| context::random().map_or(0, u32::from_le_bytes)),
+        random: Box::new(|| context::random_bytes().map_or(0, u32::from_le_bytes)),
         notify: Box::new(notify),
         watchdog,
     })
@@ -219,7 +220,7 @@ pub(in crate::commands) fn outside(
 /// file. Environment variables that would override the file are removed, because an agent uses only
 /// the file.
 fn drill_program(config: &Path) -> Result<DrillProgram> {
-    let config = context::absolute(config)?.display().to_string();
+    let config = context::absolute_path(config)?.display().to_string();
     let is_override = |name: &OsStr| name.to_string_lossy().starts_with("ETCD");
     let environment = std::env::vars_os().filter(|(name, _)| !is_override(name)).collect();
 
@@ -228,10 +229,10 @@ fn drill_program(config: &Path) -> Result<DrillProgram> {
         args: ["drill", "--quiet", "--output", "json", "--config", &config]
             .map(str::to_owned)
             .to_vec(),
-        surroundings: Surroundings {
+        surroundings: SpawnOptions {
             environment,
-            starter: Some(child::starter()),
-            ..Surroundings::default()
+            starter: Some(child::child_starter()),
+            ..SpawnOptions::default()
         },
     })
 }
@@ -258,7 +259,7 @@ fn log_directives(level: &str) -> String {
 }
 
 /// Returns the host name.
-pub(super) fn machine_name() -> String {
+pub(super) fn host_name() -> String {
     let uname = rustix::system::uname();
     uname.nodename().to_string_lossy().into_owned()
 }

@@ -21,11 +21,11 @@ use etcdr_schemas::{ClusterName, ExitCode, Progress};
 
 use super::verify::LevelArg;
 use crate::failure::Result;
-use crate::files::{self, Files};
-use crate::options::{Global, duration};
-use crate::overrides::Layers;
+use crate::files::{self, ExternalSnapshots};
+use crate::options::{Global, parse_duration};
+use crate::overrides::Overrides;
 use crate::shard::{ClusterFlags, RepeatFlag};
-use crate::signals::WIND_UP;
+use crate::signals::GRACE_PERIOD;
 use crate::{context, output, progress, replicas};
 
 mod render;
@@ -76,7 +76,7 @@ pub(super) struct Args {
     max_bytes: Option<u64>,
 
     /// Start no more checks after this long, such as 2h. Continue later with --resume
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_time: Option<Duration>,
 
     /// Resume the last audit if it did not finish; otherwise start a new one
@@ -84,16 +84,16 @@ pub(super) struct Args {
     resume: bool,
 
     /// Warn if the latest snapshot is older than this
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_age: Option<Duration>,
 
     /// Warn if the latest snapshot that passed an audit is older than this
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_verified_age: Option<Duration>,
 
     /// Minimum age of an orphaned object. Newer objects may belong to a snapshot in progress
     /// [config: prune.grace] [default: 1d]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     grace: Option<Duration>,
 
     /// Key for signing the report (minisign secret key without a password) [config:
@@ -106,7 +106,7 @@ pub(super) struct Args {
     no_report: bool,
 
     /// Minimum interval between checkpoints, from which --resume continues a killed audit
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "30s")]
     checkpoint: Duration,
 
     /// Print the latest report instead of running an audit. With --public-key, its signature is
@@ -125,26 +125,32 @@ enum OrderArg {
 
 impl Args {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
         overrides.set("--grace", "prune.grace", self.grace.map(Span));
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let repository = if self.no_report && global.names_repository() {
+        let repository = if self.no_report && global.has_repository() {
             global.settings.open_reports_or_empty().await?
         } else {
             match global.open_reports().await {
                 Ok(repository) => repository,
                 Err(error) => {
-                    return Err(replicas::advised(global, &SnapshotName::latest(), error).await);
+                    return Err(replicas::with_replica_hint(
+                        global,
+                        &SnapshotName::latest(),
+                        error,
+                    )
+                    .await);
                 }
             }
         };
 
         if self.last {
-            let (report, key) = audit::last(&repository, &files::cluster(global).await?).await?;
-            output::say(format!("{key}:"));
+            let (report, key) =
+                audit::last(&repository, &files::cluster_for_reports(global).await?).await?;
+            output::print_stderr(format!("{key}:"));
             let code = exit_code::of_audit(&report, false);
             output::print(global.output, report, render::render_report)?;
             return Ok(code);
@@ -155,8 +161,8 @@ impl Args {
         }
 
         let auditor = Auditor {
-            files: Files::open(global).await?,
-            stop: Stop::new(stop.wind_up(WIND_UP)),
+            files: ExternalSnapshots::open(global).await?,
+            stop: Stop::new(stop.request_grace_period(GRACE_PERIOD)),
             stop_flag: stop,
             progress: progress::for_stderr(global.quiet),
             quiet: global.quiet,
@@ -167,9 +173,9 @@ impl Args {
         }
 
         let now = context::now();
-        let trusted = TrustedRecipients::of(&global.settings, &repository, now).await?;
+        let trusted = TrustedRecipients::load(&global.settings, &repository, now).await?;
         let cluster = match &auditor.files {
-            Some(files) => files.cluster().await?,
+            Some(files) => files.resolve_cluster().await?,
             None => global.cluster.clone(),
         };
         let request = self.build_request(global, cluster, trusted).await?;
@@ -183,8 +189,8 @@ impl Args {
             .filter(|result| result.outcome == AuditOutcome::Damaged && auditor.files.is_none())
             .map(|result| result.id)
             .collect();
-        for advice in replicas::mending(global, &damaged).await {
-            output::say(advice.to_string());
+        for advice in replicas::repair_advice(global, &damaged).await {
+            output::print_stderr(advice.to_string());
         }
 
         output::print(global.output, report, render::render_report)?;
@@ -200,7 +206,7 @@ impl Args {
         budget: &mut Budget,
         auditor: Auditor<'_>,
     ) -> Result<ExitCode> {
-        let unknown_keys = if self.clusters.is_first() {
+        let unknown_keys = if self.clusters.is_first_shard() {
             repository.unknown_root_keys().await?
         } else {
             Vec::new()
@@ -212,13 +218,13 @@ impl Args {
 
         let mut audits = Vec::new();
         let now = context::now();
-        let trusted = TrustedRecipients::of(&global.settings, repository, now).await?;
-        for cluster in self.clusters.list(global, auditor.files.as_ref()).await? {
+        let trusted = TrustedRecipients::load(&global.settings, repository, now).await?;
+        for cluster in self.clusters.list_clusters(global, auditor.files.as_ref()).await? {
             let mut request = self.build_request(global, cluster.clone(), trusted.clone()).await?;
             match self.find_recent_report(global, repository, &request).await {
                 Some(last) if last.state == AuditState::Complete => {
                     if !global.quiet {
-                        output::say(format!(
+                        output::print_stderr(format!(
                             "{cluster}: skipped, reusing the recent audit {}",
                             last.audit
                         ));
@@ -249,7 +255,10 @@ impl Args {
         let codes: Vec<_> =
             audits.iter().map(|report| exit_code::of_audit(report, is_interrupted)).collect();
         for finding in &findings {
-            output::say(format!("{}: {}: {}", finding.code, finding.place, finding.message));
+            output::print_stderr(format!(
+                "{}: {}: {}",
+                finding.code, finding.place, finding.message
+            ));
         }
 
         let code = exit_code::of_audits(&codes, !findings.is_empty());
@@ -269,7 +278,7 @@ impl Args {
         let (last, _) = audit::last(repository, &request.cluster).await.ok()?;
         let has_files = global.settings.config.repository.has_files();
         let is_covered = request.selection.is_covered_by(&last, has_files);
-        (self.repeat.counts(last.written_at) && is_covered).then_some(last)
+        (self.repeat.is_recent(last.written_at) && is_covered).then_some(last)
     }
 
     /// Returns the size and time limits from `--max-bytes` and `--max-time`.
@@ -293,7 +302,7 @@ impl Args {
             _ if global.settings.config.repository.has_files() => Identities::none(),
             Some(Level::Manifest | Level::Object) => Identities::none(),
             None if !self.resume => Identities::none(),
-            _ => global.identities()?,
+            _ => global.load_identities()?,
         };
 
         let destination = if self.no_report {
@@ -308,7 +317,7 @@ impl Args {
         });
         let to_time_delta =
             |time: Duration| chrono::Duration::from_std(time).unwrap_or(chrono::Duration::MAX);
-        let secondaries = replicas::snapshots(global, &cluster).await;
+        let secondaries = replicas::list_secondary_snapshots(global, &cluster).await;
 
         Ok(AuditRequest {
             cluster,
@@ -321,13 +330,13 @@ impl Args {
                 grace: to_time_delta(global.settings.config.prune.grace.0),
             },
             recipients,
-            memory: Memory::of(&global.settings),
+            memory: Memory::from_settings(&global.settings),
             identities,
             scratch_dir: Some(std::env::temp_dir()),
             destination,
             checkpoint: to_time_delta(self.checkpoint),
-            nonce: u32::from_le_bytes(context::random()?),
-            seed: u64::from_le_bytes(context::random()?),
+            nonce: u32::from_le_bytes(context::random_bytes()?),
+            seed: u64::from_le_bytes(context::random_bytes()?),
             tool_version: context::VERSION.to_owned(),
         })
     }
@@ -336,7 +345,7 @@ impl Args {
 /// The state that is shared by the audits of all clusters in one run.
 struct Auditor<'a> {
     /// The external snapshots to audit, or `None` for a native repository.
-    files: Option<Files<'a>>,
+    files: Option<ExternalSnapshots<'a>>,
     stop: Stop,
     stop_flag: StopFlag,
     progress: Arc<dyn Progress>,
@@ -355,7 +364,7 @@ impl Auditor<'_> {
         let progress = &self.progress;
         let clock = &context::now;
 
-        let audited = match self.files.as_ref().map(Files::fetcher) {
+        let audited = match self.files.as_ref().map(ExternalSnapshots::fetcher) {
             Some(files) => {
                 audit::run_on_files(files, repository, request, budget, clock, stop).await?
             }
@@ -364,14 +373,14 @@ impl Auditor<'_> {
         let Audited { report, resumed, key } = audited;
 
         if resumed && !self.quiet {
-            output::say(format!(
+            output::print_stderr(format!(
                 "resumed audit {}, started at {}",
                 report.audit, report.started_at
             ));
         }
         render::print_findings(&report);
         if let Some(key) = key.filter(|_| !self.quiet) {
-            output::say(format!("report: {key}"));
+            output::print_stderr(format!("report: {key}"));
         }
         Ok(report)
     }

@@ -34,7 +34,7 @@ pub(super) async fn compare(
     source: &str,
     selection: Selection,
 ) -> Option<Comparison> {
-    if !global.names_repository() {
+    if !global.has_repository() {
         return None;
     }
 
@@ -42,7 +42,7 @@ pub(super) async fn compare(
     if let Err(error) = &result
         && !global.quiet
     {
-        output::notice(
+        output::print_notice(
             &NoticeKind::RestoreNotCompared
                 .with(format!("cannot compare with the latest backup: {error}")),
         );
@@ -51,13 +51,14 @@ pub(super) async fn compare(
 }
 
 async fn try_compare(global: &Global, source: &str, selection: Selection) -> Result<Comparison> {
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, global.open()).await;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, global.open_repository()).await;
     opened.map_err(Failure::other).context("the storage backend is not responding")??;
 
     // Notices are discarded here, because the restore itself reports the warnings about its source.
     let resolver = Lookup::new(global, MomentFlags::default()).resolver;
     let newest = resolver.find(&Reference::Name(SnapshotName::now())).await.result?;
-    let restored = resolver.find(&resolve::reference(global, Path::new(source))?).await.result?;
+    let restored =
+        resolver.find(&resolve::parse_reference(global, Path::new(source))?).await.result?;
 
     let newest_position = source_position(&newest).context("the repository has no snapshots")?;
     let (base, newest_revision, archived_at) = newest_position;
@@ -69,8 +70,8 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
         return Ok(Comparison { newest_revision, newest_at, kinds: Vec::new() });
     }
 
-    let restored = resolver.unchecked_keys(restored, &scratch::temporary).await?.source;
-    let newest = resolver.unchecked_keys(newest, &scratch::temporary).await?.source;
+    let restored = resolver.unchecked_keys(restored, &scratch::file_in_temp_dir).await?.source;
+    let newest = resolver.unchecked_keys(newest, &scratch::file_in_temp_dir).await?.source;
     Ok(Comparison { newest_revision, newest_at, kinds: restored.compare(newest, selection).await? })
 }
 
@@ -123,7 +124,7 @@ pub(super) fn render(Comparison { newest_revision, newest_at, kinds }: &Comparis
     if kinds.iter().any(|changes| changes.kind != PLAIN_KEYS) {
         let columns =
             [("NAMESPACE", 0), ("KIND", 0), ("REMOVED", 0), ("RESTORED", 0), ("CHANGED", 1)];
-        lines.extend(output::table(columns, &rows).lines().map(str::to_owned));
+        lines.extend(output::render_table(columns, &rows).lines().map(str::to_owned));
     }
     if kinds.len() > MAX_ROWS {
         lines.push(format!("… and {} more; use --output json to see all", kinds.len() - MAX_ROWS));

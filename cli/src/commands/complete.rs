@@ -9,11 +9,11 @@ use clap::{Arg, Command, FromArgMatches as _};
 use etcdr_restore_engine::kubernetes::ObjectKind;
 use etcdr_schemas::ExitCode;
 
-use super::grammar;
+use super::build_grammar;
 use crate::failure::Result;
-use crate::help::Detail;
+use crate::help::HelpDetail;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{name_cache, output, times};
 
 #[derive(Debug, clap::Args)]
@@ -26,7 +26,7 @@ pub(super) struct Args {
 impl Args {
     pub(super) fn run(self) -> Result<ExitCode> {
         if let Some(names) = complete_last_word(&self.words).filter(|names| !names.is_empty()) {
-            output::lines(&names)?;
+            output::print_lines(&names)?;
         }
         Ok(ExitCode::Done)
     }
@@ -41,7 +41,7 @@ fn complete_last_word(words: &[String]) -> Option<Vec<String>> {
     let words: Vec<_> = words.collect();
     let (prefix, preceding) = words.split_last()?;
 
-    let grammar = grammar(Detail::Short);
+    let grammar = build_grammar(HelpDetail::Short);
     let arg = next_argument(&grammar, preceding)?.clone();
     let values = candidates(&arg, resolve_global_options(grammar, preceding).as_ref());
 
@@ -92,13 +92,13 @@ fn resolve_global_options(grammar: Command, words: &[&str]) -> Option<Global> {
     let args = ["etcdr", "version"].iter().chain(global_flags.flatten());
 
     let mut global = Global::from_arg_matches(&grammar.try_get_matches_from(args).ok()?).ok()?;
-    global.settle(Layers::default()).ok()?;
+    global.resolve_settings(Overrides::default()).ok()?;
     Some(global)
 }
 
 /// Returns all known values of `arg`, from built-in lists, the configuration and the name cache.
 fn candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String> {
-    let cached = global.and_then(name_cache::of_cluster).unwrap_or_default();
+    let cached = global.and_then(name_cache::cached_names).unwrap_or_default();
     let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
 
     match value_name {
@@ -106,24 +106,26 @@ fn candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String> {
             ObjectKind::built_in().map(|kind| kind.plural).chain(cached.kinds).collect()
         }
         "URL|NAME" => {
-            let mut names: BTreeSet<_> = name_cache::repositories().collect();
+            let mut names: BTreeSet<_> = name_cache::cached_repositories().collect();
             if let Some(global) = global {
                 let config = &global.settings.config;
                 names.extend(config.repositories.iter().map(|replica| replica.name.clone()));
-                if global.names_repository() {
-                    names.insert(config.repository.called().to_owned());
+                if global.has_repository() {
+                    names.insert(config.repository.display_name().to_owned());
                 }
             }
             names
         }
         _ if arg.get_id() == "named_cluster" => {
-            let cached_clusters = global.into_iter().flat_map(name_cache::of_repository);
+            let cached_clusters = global.into_iter().flat_map(name_cache::cached_clusters);
             cached_clusters
                 .map(|entry| entry.cluster)
                 .chain(global.map(|global| global.cluster.to_string()))
                 .collect()
         }
-        _ if times::is_name(arg) || value_name.contains("NAME") && value_name.contains("FILE") => {
+        _ if times::is_snapshot_name_arg(arg)
+            || value_name.contains("NAME") && value_name.contains("FILE") =>
+        {
             ["latest", "now"].map(str::to_owned).into_iter().chain(cached.snapshots).collect()
         }
         _ => BTreeSet::new(),

@@ -37,17 +37,17 @@ impl Args {
         let script = add_dynamic_completion(self.shell, &script);
 
         if !self.install {
-            output::exact(&script)?;
+            output::print_raw(&script)?;
             return Ok(ExitCode::Done);
         }
 
         let path = install_path(self.shell).ok_or_else(|| no_install_path_error(self.shell))?;
         outfile::replace(&path, script.as_bytes())?;
-        output::lines(&[path.display().to_string()])?;
+        output::print_lines(&[path.display().to_string()])?;
 
         if self.shell == Shell::Zsh {
             let directory = path.parent().unwrap_or(Path::new("")).display();
-            output::notice(&NoticeKind::CompletionsZshPath.with(format!(
+            output::print_notice(&NoticeKind::CompletionsZshPath.with(format!(
                 "add `fpath+=({directory})` to ~/.zshrc, before `compinit`, so that zsh finds the \
                  script"
             )));
@@ -101,12 +101,12 @@ complete -c etcdr -l repository -l cluster -l to -r -a '(__etcdr_names)'
 /// Returns the path of the current user's completion script for `shell`, or `None` if it cannot be
 /// determined.
 fn install_path(shell: Shell) -> Option<PathBuf> {
-    let data_home = || context::user_root("XDG_DATA_HOME", ".local/share");
+    let data_home = || context::xdg_base_dir("XDG_DATA_HOME", ".local/share");
     match shell {
         Shell::Bash => Some(data_home()?.join("bash-completion/completions/etcdr")),
         Shell::Zsh => Some(data_home()?.join("zsh/site-functions/_etcdr")),
         Shell::Fish => {
-            let config_home = context::user_root("XDG_CONFIG_HOME", ".config")?;
+            let config_home = context::xdg_base_dir("XDG_CONFIG_HOME", ".config")?;
             Some(config_home.join("fish/completions/etcdr.fish"))
         }
         _ => None,

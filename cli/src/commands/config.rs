@@ -3,7 +3,7 @@
 mod example;
 
 use etcdr_operations::doctor;
-use etcdr_schemas::config::{Config, Typed};
+use etcdr_schemas::config::{Config, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
@@ -11,7 +11,7 @@ use crate::config;
 use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{output, text_wrap};
 
 /// The subcommands of `etcdr config`.
@@ -35,17 +35,18 @@ impl Command {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         match self {
             Self::Check { offline } => return check_config(global, offline).await,
-            Self::Example => output::exact(&example::render_example()?)?,
+            Self::Example => output::print_raw(&example::render_example()?)?,
             Self::Schema => {
                 let schema = schemars::schema_for!(Config);
-                output::exact(&format!("{}\n", serde_json::to_string_pretty(&schema)?))?;
+                output::print_raw(&format!("{}\n", serde_json::to_string_pretty(&schema)?))?;
             }
             Self::Show => {
-                let path = global.config_path().ok_or_else(config::missing)?;
-                let config = config::of_agent(&path);
-                let config = config.map_err(|problems| config::invalid(&path, &problems))?;
+                let path = global.config_path().ok_or_else(config::not_found_error)?;
+                let config = config::load_agent_config(&path);
+                let config =
+                    config.map_err(|problems| config::invalid_config_error(&path, &problems))?;
                 report_overrides(global);
-                output::exact(&serde_saphyr::to_string(&config).map_err(Failure::other)?)?;
+                output::print_raw(&serde_saphyr::to_string(&config).map_err(Failure::other)?)?;
             }
         }
         Ok(ExitCode::Done)
@@ -55,10 +56,10 @@ impl Command {
 /// Prints a notice for each setting that a flag or environment variable overrides. `etcdr config`
 /// reports on the agent's configuration, which ignores the overrides that other commands apply.
 fn report_overrides(global: &Global) {
-    let mut overrides = Layers::default();
-    global.layer(&mut overrides);
-    for Typed { flag, key, value } in overrides.values {
-        output::notice(&NoticeKind::ConfigOverridden.with(format!(
+    let mut overrides = Overrides::default();
+    global.add_overrides(&mut overrides);
+    for SettingOverride { flag, key, value } in overrides.values {
+        output::print_notice(&NoticeKind::ConfigOverridden.with(format!(
             "{flag} or its environment variable sets `{key}` to {value} when you run a command, \
              but the agent uses the value in the file"
         )));
@@ -68,7 +69,7 @@ fn report_overrides(global: &Global) {
 /// Runs `etcdr config check`. The exit code is 64 if the file is invalid, 1 if a check fails, and 3
 /// if a check reports a warning.
 async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
-    let path = global.config_path().ok_or_else(config::missing)?;
+    let path = global.config_path().ok_or_else(config::not_found_error)?;
     report_overrides(global);
 
     let mut report = ConfigCheckReport {
@@ -77,7 +78,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         checks: Vec::new(),
         ok: false,
     };
-    match config::settings_of_agent(&path) {
+    match config::load_agent_settings(&path) {
         Err(problems) => report.problems = problems,
         Ok(settings) if !offline => {
             let instance = context::random_hex::<8>()?;
@@ -122,13 +123,15 @@ fn render_text(report: &ConfigCheckReport) -> String {
         };
         [check.name.clone(), result.to_owned(), check.detail.clone()]
     });
-    let mut text =
-        output::table([("CHECK", 0), ("RESULT", 0), ("DETAILS", 0)], &rows.collect::<Vec<_>>());
+    let mut text = output::render_table(
+        [("CHECK", 0), ("RESULT", 0), ("DETAILS", 0)],
+        &rows.collect::<Vec<_>>(),
+    );
 
     for check in &report.checks {
         if let Some(advice) = &check.next {
             let line = format!("{}: {advice}", check.name);
-            text = format!("{text}\n{}", text_wrap::hanging(&line, 2));
+            text = format!("{text}\n{}", text_wrap::wrap_indented(&line, 2));
         }
     }
     text

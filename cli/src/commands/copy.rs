@@ -6,7 +6,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use clap::ArgGroup;
 use etcdr_operations::alias::{self, Relation};
 use etcdr_operations::copy::{
-    self, Attendants, Copied, CopyChanges, CopyFiles, CopyRequest, Survey, Wanted,
+    self, Copied, CopyChanges, CopyContext, CopyFiles, CopyRequest, Survey, Wanted,
 };
 use etcdr_operations::{exit_code, key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
@@ -16,10 +16,10 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, NoticeLevel, Snapshot
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
-use crate::files::Files;
+use crate::files::ExternalSnapshots;
 use crate::options::Global;
-use crate::overrides::Layers;
-use crate::shard::{ClusterFlags, Outcomes};
+use crate::overrides::Overrides;
+use crate::shard::{ClusterFlags, ClusterOutcomes};
 use crate::short_ids::ShortIds;
 use crate::{context, output, progress, resolve, times};
 
@@ -77,19 +77,19 @@ enum Since {
 }
 
 fn parse_since(text: &str) -> Result<Since, String> {
-    text.parse().map(Since::Last).or_else(|_| times::time(text).map(Since::Time))
+    text.parse().map(Since::Last).or_else(|_| times::parse_time(text).map(Since::Time))
 }
 
 impl Args {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let from = match Files::open(global).await? {
+        let from = match ExternalSnapshots::open(global).await? {
             Some(files) => CopySource::Files(files),
-            None => CopySource::Snapshots(global.open().await?),
+            None => CopySource::Snapshots(global.open_repository().await?),
         };
         let to = global.settings.at(&self.to)?.open().await?;
         let to = to.with_signer(global.settings.signing_key()?);
@@ -115,15 +115,15 @@ impl Args {
         to: &Repository,
     ) -> Result<ExitCode> {
         let files = if let CopySource::Files(files) = from { Some(files) } else { None };
-        let clusters = self.clusters.list(global, files).await?;
+        let clusters = self.clusters.list_clusters(global, files).await?;
         if let Some(first) = clusters.first() {
-            reject_self_copy(&global.of_cluster(first), from, to).await?;
+            reject_self_copy(&global.for_cluster(first), from, to).await?;
         }
 
         let mut copies = Vec::new();
-        let mut outcomes = Outcomes::default();
+        let mut outcomes = ClusterOutcomes::default();
         for cluster in clusters {
-            let failure = match self.copy_cluster(&global.of_cluster(&cluster), from, to).await {
+            let failure = match self.copy_cluster(&global.for_cluster(&cluster), from, to).await {
                 Ok(result) => {
                     outcomes.codes.push(report_warnings(&result));
                     copies.push(result.report);
@@ -132,11 +132,11 @@ impl Args {
                 Err(error) => Some(error),
             };
             if let Some(error) = failure {
-                outcomes.fail(cluster, error)?;
+                outcomes.record_failure(cluster, error)?;
             }
         }
 
-        let code = outcomes.code();
+        let code = outcomes.exit_code();
         output::print(global.output, CopySet { copies, failures: outcomes.failures }, |set| {
             let sections = set
                 .copies
@@ -171,7 +171,7 @@ impl Args {
         let mut ids = Vec::new();
         let mut has_lookup_warnings = false;
         for name in &self.names {
-            let (id, code) = resolve::snapshot_in(global, from, name).await?;
+            let (id, code) = resolve::find_snapshot_in(global, from, name).await?;
             has_lookup_warnings |= code == ExitCode::Warnings;
             ids.push(id);
         }
@@ -189,7 +189,7 @@ impl Args {
         }
 
         let progress = progress::for_stderr(global.quiet);
-        let attendants = Attendants {
+        let attendants = CopyContext {
             clock: &context::now,
             progress: progress.as_ref(),
             turn: &|| Box::pin(std::future::ready(())),
@@ -199,7 +199,7 @@ impl Args {
         let Copied { mut report, mut failure } = request.run(&survey, &attendants).await;
 
         if let Some(changes) = changes.filter(|_| failure.is_none()) {
-            match changes.all(&|| true).await {
+            match changes.copy_all(&|| true).await {
                 Ok((changes, _)) => report.changes = Some(changes),
                 Err(error) => failure = Some(error),
             }
@@ -211,16 +211,16 @@ impl Args {
     async fn copy_external_files(
         &self,
         global: &Global,
-        from: &Files<'_>,
+        from: &ExternalSnapshots<'_>,
         to: &Repository,
     ) -> Result<ClusterCopyResult> {
-        let files = &from.of(&global.cluster).await?;
+        let files = &from.list_cluster(&global.cluster).await?;
         let target = &global.settings.at(&self.to)?;
 
         let mut ids = Vec::new();
         for name in &self.names {
             let file = files.find(name)?;
-            output::notices(&files.choice_notices(name, file), global.quiet);
+            output::print_notices(&files.choice_notices(name, file), global.quiet);
             ids.push(file.facts.id);
         }
 
@@ -231,7 +231,7 @@ impl Args {
             to,
             target,
             cluster: &global.cluster,
-            seed: u32::from_le_bytes(context::random()?),
+            seed: u32::from_le_bytes(context::random_bytes()?),
             tool_version: context::VERSION,
         };
 
@@ -247,7 +247,7 @@ impl Args {
         let (mut report, failure) = request.run(trusted.recipients.as_ref(), &context::now).await?;
         report.add_notices(trusted.notices_at(NoticeLevel::Warning));
         report.add_notices(
-            key_pairs::signing(target)
+            key_pairs::check_signing_keys(target)
                 .map(|fault| NoticeKind::KeysSigningMismatch.with(fault.text)),
         );
         Ok(ClusterCopyResult {
@@ -280,7 +280,7 @@ enum CopySource<'a> {
     /// A native etcdr repository.
     Snapshots(Repository),
     /// A repository of external snapshots.
-    Files(Files<'a>),
+    Files(ExternalSnapshots<'a>),
 }
 
 /// The result of copying one cluster.
@@ -297,7 +297,7 @@ struct ClusterCopyResult {
 async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repository) -> Result<()> {
     let CopySource::Snapshots(from) = from else { return Ok(()) };
     let instance = context::random_hex::<8>()?;
-    let prober = context::by(&instance);
+    let prober = context::probe_writer(&instance);
 
     let is_same_repository =
         match alias::compare(to, from, &global.cluster, prober, context::now()).await {
@@ -313,21 +313,21 @@ async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repositor
 /// Prints the warnings and notes of a copy, and returns its exit code.
 fn report_warnings(result: &ClusterCopyResult) -> ExitCode {
     let ClusterCopyResult { report, has_lookup_warnings, .. } = result;
-    output::notices(&report.notices(), false);
+    output::print_notices(&report.notices(), false);
     exit_code::with_warnings(exit_code::of_copy(report), *has_lookup_warnings)
 }
 
 /// Renders a table of the snapshots, followed by the totals.
 fn render_text(report: &CopyReport) -> String {
-    let ids = ShortIds::of(report.snapshots.iter().map(|snapshot| &snapshot.id));
+    let ids = ShortIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows: Vec<_> = report
         .snapshots
         .iter()
         .map(|snapshot| {
             let reason = snapshot.reason.clone().unwrap_or_default();
             [
-                ids.shown(&snapshot.id),
-                output::bytes(snapshot.stored_size),
+                ids.abbreviate(&snapshot.id),
+                output::format_bytes(snapshot.stored_size),
                 status_text(snapshot, report.dry_run),
                 reason,
             ]
@@ -339,9 +339,9 @@ fn render_text(report: &CopyReport) -> String {
     let mut text = String::new();
     if !rows.is_empty() {
         let columns = [("ID", 0), ("STORED", 1), ("STATUS", 0), ("REASON", 0)];
-        text = output::table(columns, &rows) + "\n\n";
+        text = output::render_table(columns, &rows) + "\n\n";
     }
-    let size = output::bytes(totals.copied_bytes);
+    let size = output::format_bytes(totals.copied_bytes);
     text += &format!(
         "{} {verb_prefix}copied ({size}), {} already present",
         totals.copied, totals.there
@@ -351,7 +351,7 @@ fn render_text(report: &CopyReport) -> String {
         if changes.segments > 0 {
             text += &format!(
                 "\n{} of archived changes {verb_prefix}copied",
-                output::bytes(changes.bytes)
+                output::format_bytes(changes.bytes)
             );
         }
         for key in &changes.damaged {

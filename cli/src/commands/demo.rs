@@ -52,7 +52,7 @@ impl Args {
         dir.close().context("cannot remove the demo's temporary directory")?;
 
         let identical = report.identical;
-        let current_dir = context::absolute(Path::new("."))?;
+        let current_dir = context::absolute_path(Path::new("."))?;
         output::print(global.output, report, |report| render_conclusion(report, &current_dir))?;
         Ok(if identical { ExitCode::Done } else { ExitCode::Failed })
     }

@@ -7,19 +7,19 @@ use std::time::Duration;
 use clap::ValueEnum;
 use etcdr_operations::drill::defects::{self, Defect, DefectFacts};
 use etcdr_operations::drill::{
-    self, Caller, Choice, DrillRequest, Drilled, EtcdChoice, ExpectedPrefix, Limits, Probes,
+    self, Caller, Choice, DrillRequest, DrillResult, EtcdChoice, ExpectedPrefix, Limits, Probes,
 };
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::DrillsConfig;
 use etcdr_schemas::report::{DefectOutcome, DrillDefects, DrillScenario};
 use etcdr_schemas::units::{Size, UnitError};
-use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, TargetVersion};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, TargetVersion};
 
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};
-use crate::options::{EtcdFlags, Global, duration};
-use crate::overrides::Layers;
+use crate::options::{EtcdFlags, Global, parse_duration};
+use crate::overrides::Overrides;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::{child, context, exit, output, progress};
@@ -150,7 +150,7 @@ struct SandboxFlags {
     max_memory: Option<u64>,
 
     /// Timeout for each scenario [config: drills.max_time] [default: 1h]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_time: Option<Duration>,
 
     /// Nice value of the members, from 0 (normal priority) to 19 (lowest) [config: drills.nice]
@@ -246,9 +246,9 @@ fn parse_size(text: &str) -> Result<u64, UnitError> {
 
 impl Args {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.etcd.layer(overrides);
-        self.report.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.etcd.add_overrides(overrides);
+        self.report.add_overrides(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -275,7 +275,7 @@ impl Args {
         let uses_name = !self.random && !request.scenarios.contains(&DrillScenario::StoreLoss);
         let lookup = if uses_name { Lookup::new } else { Lookup::in_one_repository };
         let selected = lookup(global, self.moment).select(&self.name).await?;
-        let has_warnings = selected.code() == ExitCode::Warnings;
+        let has_warnings = selected.exit_code() == ExitCode::Warnings;
         let global = &selected.global;
         if uses_name {
             request.snapshot = Choice::Named(selected.value);
@@ -299,8 +299,8 @@ impl Args {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
             stop: stop.clone(),
-            starter: Some(child::starter()),
-            nonce: u64::from_le_bytes(context::random()?),
+            starter: Some(child::child_starter()),
+            nonce: u64::from_le_bytes(context::random_bytes()?),
             tool_version: context::VERSION.to_owned(),
             by: self.report.by.clone(),
         })
@@ -311,7 +311,7 @@ impl Args {
         let parent_dir = self.sandbox.parent_dir(&global.settings.config.drills);
         for removed in drill::clean(&parent_dir, true).await {
             if !global.quiet {
-                output::say(format!("removed {}", removed.display()));
+                output::print_stderr(format!("removed {}", removed.display()));
             }
         }
         Ok(ExitCode::Done)
@@ -408,14 +408,14 @@ async fn inject_defects(
     defects: &[DefectFacts],
 ) -> Result<ExitCode> {
     // Only the outcome of each drill matters, so its progress is hidden.
-    let caller = Caller { progress: Arc::new(Hidden), ..caller.clone() };
+    let caller = Caller { progress: Arc::new(NoProgress), ..caller.clone() };
 
     let mut results = Vec::new();
     for facts in defects {
         if !global.quiet {
-            output::say(format!("injecting {}: {}", facts.name, facts.what));
+            output::print_stderr(format!("injecting {}: {}", facts.name, facts.what));
         }
-        results.push(drill::plant(&global.settings, request, &caller, facts).await?);
+        results.push(drill::inject_defect(&global.settings, request, &caller, facts).await?);
     }
 
     let ok = results.iter().all(|defect| defect.outcome != DefectOutcome::Missed);
@@ -425,12 +425,12 @@ async fn inject_defects(
 }
 
 /// Prints the notices, report and advice of a finished drill, and returns its exit code.
-fn print_result(global: &Global, drilled: Drilled) -> Result<ExitCode> {
-    output::notices(&drilled.notices(), false);
-    let Drilled { report, code, next, kept, .. } = drilled;
+fn print_result(global: &Global, drilled: DrillResult) -> Result<ExitCode> {
+    output::print_notices(&drilled.notices(), false);
+    let DrillResult { report, code, next, kept, .. } = drilled;
     output::print(global.output, report, render::render_report)?;
     if let Some(next) = next {
-        output::say(format!(" next: {}", exit::capital(&next)));
+        output::print_stderr(format!(" next: {}", exit::text_as_sentence(&next)));
     }
     kept.iter().for_each(|sandbox| render::print_sandbox_instructions(sandbox));
     Ok(code)

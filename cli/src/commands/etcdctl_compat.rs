@@ -134,8 +134,8 @@ mod tests {
     use std::os::unix::ffi::OsStringExt as _;
 
     use super::*;
-    use crate::commands::grammar;
-    use crate::help::Detail;
+    use crate::commands::build_grammar;
+    use crate::help::HelpDetail;
 
     /// Splits a command line at spaces. `''` is an empty argument.
     fn split_command_line(line: &str) -> Vec<OsString> {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     fn assert_translations(cases: &[(&str, &str)]) {
-        let grammar = grammar(Detail::Short);
+        let grammar = build_grammar(HelpDetail::Short);
         for (input, expected) in cases {
             assert_eq!(
                 translate(&grammar, split_command_line(input)),
@@ -237,7 +237,7 @@ mod tests {
         let flag = OsString::from_vec(b"--data-dir=\xff".to_vec());
         let mut input = split_command_line("snapshot restore");
         input.insert(1, flag.clone());
-        assert_eq!(translate(&grammar(Detail::Short), input).last(), Some(&flag));
+        assert_eq!(translate(&build_grammar(HelpDetail::Short), input).last(), Some(&flag));
     }
 
     /// The persistent flags of etcdctl and etcdutl 3.4 to 3.7, each with a valid value.
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn every_flag_of_etcds_tools_parses_in_every_position_and_spelling() {
-        let mut grammar = grammar(Detail::Short);
+        let mut grammar = build_grammar(HelpDetail::Short);
         for (verb, local) in [("save", ""), ("status", ""), ("restore", RESTORE_FLAGS)] {
             let flags = PERSISTENT_FLAGS.split_whitespace().chain(local.split_whitespace());
             for spelling in flags.flat_map(spellings) {

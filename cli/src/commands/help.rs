@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use etcdr_schemas::ExitCode;
 
 use crate::failure::{Failure, Result};
-use crate::help::{Detail, front};
+use crate::help::{HelpDetail, with_top_level_help};
 
 /// Show help for a command, such as `etcdr help snapshot save`
 #[derive(Debug, clap::Args)]
@@ -24,8 +24,8 @@ impl Args {
     /// reported with exit code 0, or with exit code 2 if the command does not exist.
     pub(super) fn run(self) -> Result<ExitCode> {
         let words = [vec!["etcdr".into()], self.words, vec!["--help".into()]].concat();
-        let grammar = super::grammar(Detail::Full);
-        let grammar = if self.all { front(grammar, true) } else { grammar };
+        let grammar = super::build_grammar(HelpDetail::Full);
+        let grammar = if self.all { with_top_level_help(grammar, true) } else { grammar };
 
         grammar.try_get_matches_from(words).map_err(Failure::other)?;
         Ok(ExitCode::Done)

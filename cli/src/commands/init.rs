@@ -13,7 +13,7 @@ use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
 use crate::exit::CliError;
 use crate::failure::{Context as _, Result};
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, output};
 
 /// The warning for a storage backend that does not support conditional writes.
@@ -57,14 +57,14 @@ pub(super) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.list("--recipient", "repository.recipients", &self.recipient);
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_list("--recipient", "repository.recipients", &self.recipient);
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     /// Rejects `--no-encryption` together with `--recipient` on the command line. Recipients from
     /// the environment or the configuration file are ignored instead.
-    pub(super) fn refuse_contradiction(&self, matches: &ArgMatches) -> Result<(), CliError> {
+    pub(super) fn reject_conflicting_flags(&self, matches: &ArgMatches) -> Result<(), CliError> {
         let init = matches.subcommand_matches("init");
         let source = init.and_then(|init| init.value_source("recipient"));
         if !self.no_encryption || source != Some(ValueSource::CommandLine) {
@@ -86,7 +86,7 @@ impl Args {
         } else {
             Recipients::parse_or_read(recipients)?.texts().to_vec()
         };
-        let info = context::new_repository(recipients, self.no_encryption)?;
+        let info = context::new_repository_info(recipients, self.no_encryption)?;
         let settings = &global.settings;
         let now = context::now();
 
@@ -99,7 +99,9 @@ impl Args {
         }
         let signing_key = signing_key.filter(|_| !lacks_operator_key);
 
-        let created = Repository::init(&global.location()?, &settings.store_options()?, info).await;
+        let created =
+            Repository::init(&global.repository_location()?, &settings.store_options()?, info)
+                .await;
         if let Err(RepositoryError::AlreadyRepository { .. }) = created {
             // Prefer the more specific error if this is an alias of another configured repository.
             global.open_distinct().await?;
@@ -114,7 +116,7 @@ impl Args {
             )?;
         }
         if let Err(error) = trust::pin_new(settings, &repository, signing_key.is_some(), now) {
-            output::notice(
+            output::print_notice(
                 &NoticeKind::StateNotWritten
                     .with(format!("cannot record the recipients in the local state: {error}")),
             );
@@ -135,7 +137,9 @@ impl Args {
         if repository.write_condition() == WriteCondition::NotKept {
             warnings.push(NoticeKind::StoreUnconditional.with(SINGLE_WRITER_WARNING));
         }
-        if let Some(outer) = alias::enclosing(settings, settings.config.repository.called()).await {
+        if let Some(outer) =
+            alias::enclosing(settings, settings.config.repository.display_name()).await
+        {
             warnings.push(NoticeKind::InitNested.with(format!(
                 "the new repository is inside repository {outer}, so both would be lost together. \
                  Keep replicas on another disk or in another bucket."
@@ -143,7 +147,7 @@ impl Args {
         }
 
         output::print(global.output, report, render_text)?;
-        warnings.iter().for_each(output::notice);
+        warnings.iter().for_each(output::print_notice);
         Ok(if warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings })
     }
 }

@@ -98,10 +98,10 @@ impl Args {
         let next = render::next_step(&report);
         output::print(global.output, report, render::render_text)?;
         if code == ExitCode::Damaged {
-            output::say(" safe: Nothing was changed.");
+            output::print_stderr(" safe: Nothing was changed.");
         }
         if let Some(next) = next.filter(|_| code == ExitCode::Damaged || !global.quiet) {
-            output::say(format!(" next: {next}"));
+            output::print_stderr(format!(" next: {next}"));
         }
         Ok(code)
     }
@@ -115,17 +115,18 @@ impl Args {
         };
 
         let lookup = Lookup::new(global, self.moment);
-        let source = lookup.build(&self.reference(global)?, &scratch::temporary).await?.value;
+        let source =
+            lookup.build(&self.reference(global)?, &scratch::file_in_temp_dir).await?.value;
         let wal_dir = self.wal_dir.clone();
-        Ok(lookup.resolver.inspect(source, options, wal_dir, &scratch::temporary).await?)
+        Ok(lookup.resolver.inspect(source, options, wal_dir, &scratch::file_in_temp_dir).await?)
     }
 
     /// Parses the target as an existing path or, if a repository is set, as a snapshot name.
     /// Anything else is reported as a missing file, except for an invalid `@` name.
     fn reference(&self, global: &Global) -> Result<Reference> {
-        let has_repository = global.names_repository();
+        let has_repository = global.has_repository();
         let is_time = self.target.to_string_lossy().starts_with('@');
-        match resolve::reference(global, &self.target) {
+        match resolve::parse_reference(global, &self.target) {
             Ok(path @ Reference::Path(_)) => Ok(path),
             Ok(name) if has_repository => Ok(name),
             Err(error) if has_repository && is_time => Err(error),

@@ -10,7 +10,7 @@ use etcdr_schemas::report::{KeyListReport, KeyTestReport};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::short_ids::ShortIds;
 use crate::{context, output};
 
@@ -45,11 +45,13 @@ pub(super) enum Command {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
         match self {
             Self::List | Self::Test => {}
-            Self::Add(args) | Self::Remove(args) | Self::Replace(args) => args.layer(overrides),
-            Self::Rotate(args) => args.layer(overrides),
+            Self::Add(args) | Self::Remove(args) | Self::Replace(args) => {
+                args.add_overrides(overrides);
+            }
+            Self::Rotate(args) => args.add_overrides(overrides),
         }
     }
 
@@ -67,7 +69,7 @@ impl Command {
 
 /// Prints the recipients of existing and new snapshots.
 async fn list_recipients(global: &Global) -> Result<ExitCode> {
-    let repository = global.open().await?;
+    let repository = global.open_repository().await?;
     let now = context::now();
     let chosen = trust::recipients(&global.settings, &repository, now).await?;
     let current =
@@ -80,7 +82,7 @@ async fn list_recipients(global: &Global) -> Result<ExitCode> {
 
 /// Tests the decryption keys against the latest snapshot of each cluster, and prints the results.
 async fn test_keys(global: &Global) -> Result<ExitCode> {
-    let repository = global.open().await?;
+    let repository = global.open_repository().await?;
     let now = context::now();
     let identity_files = &global.settings.config.restore.identities;
     if identity_files.is_empty() {
@@ -95,15 +97,15 @@ async fn test_keys(global: &Global) -> Result<ExitCode> {
 }
 
 fn render_recipients(report: &KeyListReport) -> String {
-    let ids = ShortIds::of(report.recipients.iter().filter_map(|entry| entry.newest.as_ref()));
+    let ids = ShortIds::new(report.recipients.iter().filter_map(|entry| entry.newest.as_ref()));
     let rows = report.recipients.iter().map(|entry| {
-        let newest = entry.newest.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
+        let newest = entry.newest.as_ref().map_or("-".to_owned(), |id| ids.abbreviate(id));
         let current = if entry.current { "yes" } else { "no" };
         [entry.recipient.clone(), entry.snapshots.to_string(), newest, current.to_owned()]
     });
 
     let columns = [("RECIPIENT", 0), ("SNAPSHOTS", 1), ("LATEST", 3), ("CURRENT", 2)];
-    let mut text = output::table(columns, &rows.collect::<Vec<_>>());
+    let mut text = output::render_table(columns, &rows.collect::<Vec<_>>());
     if report.plain > 0 {
         text.push_str(&format!("\nunencrypted snapshots: {}", report.plain));
     }
@@ -115,14 +117,14 @@ fn render_test_results(report: &KeyTestReport) -> String {
         return "no snapshots to test".to_owned();
     }
 
-    let ids = ShortIds::of(report.tried.iter().map(|attempt| &attempt.snapshot));
+    let ids = ShortIds::new(report.tried.iter().map(|attempt| &attempt.snapshot));
     let rows = report.tried.iter().map(|attempt| {
         let decrypts = if attempt.opens { "yes" } else { "NO" };
         let cluster = attempt.cluster.to_string();
         let identity = attempt.identity.clone();
-        [cluster, ids.shown(&attempt.snapshot), identity, decrypts.to_owned()]
+        [cluster, ids.abbreviate(&attempt.snapshot), identity, decrypts.to_owned()]
     });
 
     let columns = [("CLUSTER", 0), ("LATEST", 1), ("KEY", 0), ("DECRYPTS", 0)];
-    output::table(columns, &rows.collect::<Vec<_>>())
+    output::render_table(columns, &rows.collect::<Vec<_>>())
 }

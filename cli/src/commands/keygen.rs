@@ -58,7 +58,7 @@ impl Args {
         })?;
 
         if !global.quiet {
-            output::say(
+            output::print_stderr(
                 "Store identity.txt and signing.key securely. You cannot restore a snapshot \
                  without identity.txt.",
             );

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_agent::{Notice, Supervisor, Wanted};
-use etcdr_node::{Error as NodeError, EtcdBinary, OwnProgram, Surroundings};
+use etcdr_agent::{DesiredState, Notice, Supervisor};
+use etcdr_node::{Error as NodeError, EtcdBinary, HelperProcess, SpawnOptions};
 use etcdr_operations::member::EtcdSettings;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::stop::StopFlag;
@@ -54,7 +54,7 @@ const AGENT_RESTART_DELAY: Duration = Duration::from_secs(10);
 
 impl Args {
     /// Returns `true` if this process runs the supervisor, rather than sending a request to one.
-    pub(super) const fn runs(&self) -> bool {
+    pub(super) const fn is_daemon(&self) -> bool {
         self.request.is_none()
     }
 
@@ -63,19 +63,19 @@ impl Args {
             return request.run(global, stop).await;
         }
 
-        let path = global.config_path().ok_or_else(config::missing)?;
-        agent::begin(global, &path);
+        let path = global.config_path().ok_or_else(config::not_found_error)?;
+        agent::log_startup(global, &path);
         let settings = (*global.settings).clone();
         let grace_periods = settings.config.agent.grace.0 + settings.config.node.grace.0;
 
         // The agent and the member stop on their own, one after the other. Register the graceful
         // shutdown before any slow step, because an etcd started by a previous etcdr process may be
         // running and must be stopped too.
-        let _ = stop.wind_up(grace_periods + STOP_MARGIN);
+        let _ = stop.request_grace_period(grace_periods + STOP_MARGIN);
         let mut hangups = stop.hangups();
 
         let supervisor = build_supervisor(&settings, &path, self.bootstrap_empty).await?;
-        let (wanted_sender, wanted) = watch::channel(Wanted::Member);
+        let (wanted_sender, wanted) = watch::channel(DesiredState::Member);
 
         // The supervisor gets its own thread, which inherits this thread's priority. If one of the
         // agent's low-priority threads started etcd, etcd would inherit that low priority.
@@ -87,7 +87,7 @@ impl Args {
             drop(alive_guard);
             // The kernel treats the exit of the spawning thread as the death of the parent. An etcd
             // that is set to exit with its parent would exit if another thread called `exec`.
-            if is_parent { Err(restart::with_new_program()) } else { Ok(()) }
+            if is_parent { Err(restart::exec_installed_binary()) } else { Ok(()) }
         })?;
         let _ = sd_notify::notify(&[NotifyState::Ready]);
 
@@ -118,11 +118,16 @@ impl Args {
         }
 
         let is_reload = !stop.is_raised();
-        wanted_sender.send_replace(if is_reload { Wanted::HandOver } else { Wanted::End });
-        let joined = context::blocking(move || supervisor_thread.join()).await?;
+        wanted_sender.send_replace(if is_reload {
+            DesiredState::HandOver
+        } else {
+            DesiredState::End
+        });
+        let joined = context::run_blocking(move || supervisor_thread.join()).await?;
         joined.map_err(|_| Failure::message("the supervisor failed but left etcd running"))??;
         if is_reload {
-            return Err(restart::with_new_program()).context("cannot start the new etcdr binary");
+            return Err(restart::exec_installed_binary())
+                .context("cannot start the new etcdr binary");
         }
 
         let _ = sd_notify::notify(&[NotifyState::Stopping]);
@@ -148,16 +153,16 @@ async fn wait_for_reload(hangups: &mut watch::Receiver<u64>, path: &Path) {
 
 /// Validates the configuration, first in this process and then with the installed etcdr binary.
 async fn check_new_binary(path: &Path) -> Result<(), String> {
-    let config = config::of_agent(path).and_then(|config| etcd_settings(&config.node));
-    config.map_err(|problems| config::invalid(path, &problems).to_string())?;
+    let config = config::load_agent_config(path).and_then(|config| etcd_settings(&config.node));
+    config.map_err(|problems| config::invalid_config_error(path, &problems).to_string())?;
 
-    let program = PathBuf::from(restart::program());
+    let program = PathBuf::from(restart::invoked_program());
     let args = ["config", "check", "--offline", "--config", &path.display().to_string()];
     let environment = std::env::vars_os().collect();
-    let surroundings = Surroundings { environment, ..Surroundings::default() };
+    let surroundings = SpawnOptions { environment, ..SpawnOptions::default() };
     let check = async {
-        let mut process = OwnProgram::start(&program, &args.map(str::to_owned), &surroundings)?;
-        Ok::<_, NodeError>((process.ended().await?, process.last_lines()))
+        let mut process = HelperProcess::start(&program, &args.map(str::to_owned), &surroundings)?;
+        Ok::<_, NodeError>((process.wait_for_exit().await?, process.last_lines()))
     };
 
     let reject = |cause: String| format!("cannot switch to {}: {cause}", program.display());
@@ -177,7 +182,7 @@ async fn run_agent_with_restarts(
     stop: &StopFlag,
 ) -> Result<()> {
     while !stop.is_raised() {
-        let outside = agent::outside(global, path, |_: Notice| (), None)?;
+        let outside = agent::build_environment(global, path, |_: Notice| (), None)?;
         let settings = settings.clone();
         let task_stop = stop.clone();
         let agent_task =
@@ -207,13 +212,14 @@ async fn build_supervisor(
     let has_watchdog = sd_notify::watchdog_enabled().is_some();
 
     Ok(Supervisor {
-        etcd: etcd_settings(node).map_err(|problems| config::invalid(path, &problems))?,
+        etcd: etcd_settings(node)
+            .map_err(|problems| config::invalid_config_error(path, &problems))?,
         binary: locate_etcd(node).await?,
         settings: settings.clone(),
         starter: child::member_starter(),
         environment: std::env::vars_os().filter(|(name, _)| is_passed_to_etcd(name)).collect(),
         clock: Arc::new(context::now),
-        random: Box::new(|| context::random().map_or(0, u32::from_le_bytes)),
+        random: Box::new(|| context::random_bytes().map_or(0, u32::from_le_bytes)),
         tool_version: context::VERSION.to_owned(),
         disk_id: context::random_hex::<16>()?,
         bootstrap_empty,
@@ -227,14 +233,14 @@ async fn build_supervisor(
 
 /// Returns etcd's own settings, from either `node.flags` or the file in `node.config_file`.
 fn etcd_settings(node: &NodeConfig) -> Result<EtcdSettings, Vec<etcdr_schemas::config::Problem>> {
-    let Some(file) = &node.config_file else { return EtcdSettings::of_flags(&node.flags) };
+    let Some(file) = &node.config_file else { return EtcdSettings::from_flags(&node.flags) };
     if !node.flags.is_empty() {
         let what = "cannot be combined with node.config_file, because etcd reads either flags or a \
              configuration file, but not both";
         return Err(vec![etcdr_schemas::config::Problem::new("node.flags", what)]);
     }
 
-    EtcdSettings::of_file(config::document_of(Path::new(file))?)
+    EtcdSettings::from_file(config::read_etcd_config(Path::new(file))?)
 }
 
 /// Finds the etcd binary in `node.etcd_bin_dir` if set, or else next to etcdr, or else on `PATH`.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etcdr_operations::get::{EncryptionConfig, Found};
+use etcdr_operations::get::{EncryptionConfig, KeyMatches};
 use etcdr_operations::kubeadm::Host;
 use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
@@ -91,17 +91,17 @@ pub(super) async fn open_keys(
     from: &str,
     flags: MomentFlags,
 ) -> Result<(Keys, ExitCode)> {
-    let reference = resolve::reference(global, Path::new(from))?;
+    let reference = resolve::parse_reference(global, Path::new(from))?;
     let lookup = Lookup::new(global, flags);
-    lookup.check(&reference)?;
+    lookup.require_repository(&reference)?;
 
-    let resolution = lookup.resolver.keys(&reference, &scratch::temporary).await;
-    let mut resolved = lookup.report(&reference, resolution).await?;
+    let resolution = lookup.resolver.keys(&reference, &scratch::file_in_temp_dir).await;
+    let mut resolved = lookup.report_resolution(&reference, resolution).await?;
     if let Some(ids) = resolved.value.listed.take() {
-        name_cache::note_snapshots(&resolved.global, ids);
+        name_cache::record_snapshots(&resolved.global, ids);
     }
 
-    let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.code() };
+    let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
     Ok((resolved.value, code))
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn open_keys(
 pub(super) fn warn_about_unreadable(unread: &[UnreadRevisions], code: ExitCode) -> ExitCode {
     for UnreadRevisions { first, last } in unread {
         let last = last.map_or("the end".to_owned(), |last| format!("@r{last}"));
-        output::notice(&NoticeKind::GetUnreadableRevisions.with(format!(
+        output::print_notice(&NoticeKind::GetUnreadableRevisions.with(format!(
             "the snapshot is damaged from @r{first} to {last}: keys written in that range are \
              missing or have an older value"
         )));
@@ -119,7 +119,7 @@ pub(super) fn warn_about_unreadable(unread: &[UnreadRevisions], code: ExitCode) 
 }
 
 /// Returns the error for a search of the backup `from` that matched no key.
-pub(super) fn not_found_error(from: &str, search: &Found) -> CliError {
+pub(super) fn not_found_error(from: &str, search: &KeyMatches) -> CliError {
     let what = match &search.selector {
         Selector { prefix: true, .. } => "no key with the prefix",
         Selector { keys, .. } if keys.is_empty() => "no object matching",
@@ -146,7 +146,7 @@ pub(super) fn not_found_error(from: &str, search: &Found) -> CliError {
 }
 
 /// Returns the list of similar names to append to a "not found" message, or an empty string.
-pub(super) fn similar_names_suffix(search: &Found) -> String {
+pub(super) fn similar_names_suffix(search: &KeyMatches) -> String {
     match search.nearest.as_slice() {
         [] => String::new(),
         names => format!("; similar names: {}", names.join(", ")),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
-use etcdr_operations::restore::{self, Opened};
+use etcdr_operations::restore::{self, OpenedSource};
 use etcdr_operations::stop::{Interrupted, StopFlag};
 use etcdr_restore_engine::quote;
 use etcdr_schemas::report::OpenReport;
@@ -77,13 +77,13 @@ impl Args {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
             stop: stop.clone(),
-            starter: Some(child::starter()),
-            nonce: u64::from_le_bytes(context::random()?),
+            starter: Some(child::child_starter()),
+            nonce: u64::from_le_bytes(context::random_bytes()?),
             tool_version: context::VERSION.to_owned(),
             by: None,
         };
 
-        drop(stop.wind_up(TEARDOWN_TIMEOUT));
+        drop(stop.request_grace_period(TEARDOWN_TIMEOUT));
         // The servers receive Ctrl-C too, so check for a stop first: their exit is then not a
         // failure.
         let mut running = tokio::select! {
@@ -93,9 +93,9 @@ impl Args {
         };
         drop(built_database);
 
-        output::notices(&running.notices(), false);
+        output::print_notices(&running.notices(), false);
         if !self.socket && !global.quiet {
-            output::notice(&NoticeKind::OpenLocalAccess.with(
+            output::print_notice(&NoticeKind::OpenLocalAccess.with(
                 "all users of this host can connect to this etcd; use --socket to prevent that",
             ));
         }
@@ -104,7 +104,7 @@ impl Args {
         tokio::select! {
             biased;
             () = stop.raised() => Ok(ExitCode::Done),
-            error = running.ended() => Err(error.into()),
+            error = running.wait_for_exit() => Err(error.into()),
         }
     }
 
@@ -119,7 +119,7 @@ impl Args {
 
         // The paths must be absolute, because the servers run in the sandbox directory.
         let bin_dirs =
-            bin_dirs.iter().map(|dir| context::absolute(dir)).collect::<Result<_, _>>()?;
+            bin_dirs.iter().map(|dir| context::absolute_path(dir)).collect::<Result<_, _>>()?;
         let sandbox = self.sandbox.clone().or_else(|| drills.sandbox.as_ref().map(PathBuf::from));
 
         Ok(OpenRequest {
@@ -143,12 +143,13 @@ impl Args {
             return Err(CliError::usage(what, next).into());
         }
 
-        let config_path = self.encryption_config.as_deref().map(context::absolute).transpose()?;
+        let config_path =
+            self.encryption_config.as_deref().map(context::absolute_path).transpose()?;
         let config_flag = config_path
             .iter()
             .map(|file| format!("--encryption-provider-config={}", file.display()));
         Ok(ApiServerRequest {
-            program: context::absolute(program)?,
+            program: context::absolute_path(program)?,
             flags: config_flag.chain(self.flags.iter().cloned()).collect(),
             encryption: objects::read_encryption_config(config_path.as_deref())?,
             token: context::random_hex::<24>()?,
@@ -160,7 +161,7 @@ impl Args {
         &self,
         global: &Global,
         sandbox: &Path,
-    ) -> Result<(Opened, Option<BuiltMoment>)> {
+    ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
         let create_file = || {
             std::fs::create_dir_all(sandbox)?;
             scratch::file_in(sandbox)
@@ -168,7 +169,7 @@ impl Args {
 
         let lookup = Lookup::new(global, self.moment);
         let source = lookup
-            .build(&resolve::reference(global, Path::new(&self.from))?, &create_file)
+            .build(&resolve::parse_reference(global, Path::new(&self.from))?, &create_file)
             .await?
             .value;
         Ok(restore::open_source(&lookup.resolver, source, false).await?)

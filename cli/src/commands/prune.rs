@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{Work, exit_code};
+use etcdr_operations::{OperationKind, exit_code};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -16,7 +16,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::short_ids::ShortIds;
 use crate::{context, output};
 
@@ -111,8 +111,8 @@ const RULE_KEYS: [&str; 8] = [
 impl RetentionFlags {
     /// Adds the rule flags to the configuration overrides. A single rule flag replaces all rules in
     /// the configuration file, because a mix of both would be a policy that the user never chose.
-    fn layer(&self, overrides: &mut Layers) {
-        let mut rules = Layers::default();
+    fn add_overrides(&self, overrides: &mut Overrides) {
+        let mut rules = Overrides::default();
         rules.set("--keep-last", "retention.keep_last", self.keep_last);
         rules.set("--keep-hourly", "retention.keep_hourly", self.keep_hourly);
         rules.set("--keep-daily", "retention.keep_daily", self.keep_daily);
@@ -123,7 +123,7 @@ impl RetentionFlags {
         rules.set("--max-total-size", "retention.max_total_size", self.max_total_size);
 
         if let Some(first) = rules.values.first() {
-            overrides.without(first.flag, &RULE_KEYS);
+            overrides.unset(first.flag, &RULE_KEYS);
         }
         overrides.values.extend(rules.values);
         overrides.set("--time-zone", "retention.time_zone", self.time_zone.as_ref());
@@ -132,10 +132,10 @@ impl RetentionFlags {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.rules.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.rules.add_overrides(overrides);
         overrides.set("--grace", "prune.grace", self.grace);
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
@@ -155,49 +155,54 @@ async fn prune(
     let now = context::now();
     let mode = if dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
     let cluster = &global.cluster;
-    let memory = Memory::of(&global.settings);
+    let memory = Memory::from_settings(&global.settings);
 
     let archive_retention =
         prune::archive_retention(&global.settings, &repository, cluster, now).await?;
     let rules = Rules { retention: policy, grace, changes: archive_retention };
     let report = prune::run(&repository, cluster, rules, &memory, now, mode)
         .await
-        .map_err(Failure::after(Work::Delete))?;
+        .map_err(Failure::during(OperationKind::Delete))?;
 
     for unusable in &report.unusable {
-        output::notice(
+        output::print_notice(
             &NoticeKind::ManifestUnusable.with(format!("{}: {}", unusable.key, unusable.reason)),
         );
     }
-    output::notices(&report.notices(), false);
+    output::print_notices(&report.notices(), false);
     let code = exit_code::of_prune(&report);
     output::print(global.output, report, render_text)?;
     Ok(code)
 }
 
 fn render_text(report: &PruneReport) -> String {
-    let ids = ShortIds::of(report.snapshots.iter().map(|snapshot| &snapshot.id));
+    let ids = ShortIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = report.snapshots.iter().map(|snapshot| {
-        let size = output::bytes(snapshot.stored_size);
-        [ids.shown(&snapshot.id), size, action_label(snapshot).to_owned(), render_reasons(snapshot)]
+        let size = output::format_bytes(snapshot.stored_size);
+        [
+            ids.abbreviate(&snapshot.id),
+            size,
+            action_label(snapshot).to_owned(),
+            render_reasons(snapshot),
+        ]
     });
     let mut text = if report.snapshots.is_empty() {
         format!("no snapshots found for cluster {}", report.cluster)
     } else {
         let columns = [("ID", 0), ("STORED", 1), ("ACTION", 0), ("REASON", 0)];
-        output::table(columns, &rows.collect::<Vec<_>>())
+        output::render_table(columns, &rows.collect::<Vec<_>>())
     };
     text.push_str("\n\n");
     text.push_str(&render_totals(&report.totals, report.dry_run, report.grace));
 
     if let Some(archive) = &report.stream {
         let would = if report.dry_run { "would be " } else { "" };
-        let kept = output::bytes(archive.kept_bytes);
-        let deleted = output::bytes(archive.deleted_bytes);
+        let kept = output::format_bytes(archive.kept_bytes);
+        let deleted = output::format_bytes(archive.deleted_bytes);
         // Writing to a String cannot fail.
         let _ = write!(text, "\nchange archive: {kept} kept, {deleted} {would}deleted");
         if archive.held > 0 {
-            let held = output::bytes(archive.held_bytes);
+            let held = output::format_bytes(archive.held_bytes);
             let _ = write!(text, "\n{held} of archived changes kept only because of holds");
         }
         if archive.withheld > 0 {
@@ -245,9 +250,9 @@ fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     let mut text = format!(
         "{} kept ({}), {} {would}deleted ({})",
         totals.kept,
-        output::bytes(totals.kept_bytes),
+        output::format_bytes(totals.kept_bytes),
         totals.deleted,
-        output::bytes(totals.deleted_bytes),
+        output::format_bytes(totals.deleted_bytes),
     );
 
     // Writing to a String cannot fail.
@@ -256,12 +261,12 @@ fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     }
     if totals.swept > 0 {
         let count = counted(totals.swept, "orphaned object");
-        let size = output::bytes(totals.swept_bytes);
+        let size = output::format_bytes(totals.swept_bytes);
         let _ = write!(text, "\n{count} {would}removed ({size})");
     }
     if totals.waiting > 0 {
         let count = counted(totals.waiting, "orphaned object");
-        let size = output::bytes(totals.waiting_bytes);
+        let size = output::format_bytes(totals.waiting_bytes);
         let _ = write!(text, "\n{count} still within the grace period ({size})");
     }
     if totals.withheld > 0 {

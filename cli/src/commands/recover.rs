@@ -12,14 +12,14 @@ use etcdr_operations::recover::{self, Action, AgentFailure, Context, JoinOptions
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
-use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, Notice, Revision};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, Notice, Revision};
 use futures_util::FutureExt as _;
 
-use super::agent::machine_name;
+use super::agent::host_name;
 use super::comparison;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::{context, environment, output, scratch};
 
@@ -121,12 +121,12 @@ pub(super) struct Args {
 impl Args {
     /// Adds the environment variables of `snapshot save` to the configuration overrides, so that
     /// they apply to the snapshots saved during a recovery.
-    pub(super) fn layer(overrides: &mut Layers) {
+    pub(super) fn add_overrides(overrides: &mut Overrides) {
         let signing_key = environment::variable("ETCDR_SIGNING_KEY").map(PathBuf::from);
-        overrides.path("ETCDR_SIGNING_KEY", "repository.signing_key", signing_key.as_deref());
+        overrides.set_path("ETCDR_SIGNING_KEY", "repository.signing_key", signing_key.as_deref());
 
         let recipients = Vec::from_iter(environment::variable("ETCDR_RECIPIENT"));
-        overrides.list("ETCDR_RECIPIENT", "repository.recipients", &recipients);
+        overrides.set_list("ETCDR_RECIPIENT", "repository.recipients", &recipients);
     }
 
     pub(super) async fn run(mut self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -140,9 +140,9 @@ impl Args {
         let save_with_agent = || save_with_agent(agent_address.clone()).boxed_local();
         let context = Context {
             settings: &global.settings,
-            host_name: machine_name(),
+            host_name: host_name(),
             version: context::VERSION,
-            random: u64::from_le_bytes(context::random()?),
+            random: u64::from_le_bytes(context::random_bytes()?),
             clock: Arc::new(context::now),
             new_file: &scratch::file_near,
             save_with_agent: &save_with_agent,
@@ -170,7 +170,7 @@ impl Args {
         }
 
         output::print(global.output, report, |report| render::render_preview(report, situation))?;
-        outcome.warning.iter().for_each(output::notice);
+        outcome.warning.iter().for_each(output::print_notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
 
@@ -196,14 +196,14 @@ impl Args {
             (false, false) => Mode::Diagnose,
         };
 
-        let global_arguments = global.typed().into_iter();
+        let global_arguments = global.to_arguments().into_iter();
         Ok(Request {
             action: actions.into_iter().flatten().next().unwrap_or_default(),
             mode,
             force: self.restore,
             give_up: self.give_up,
             others_stopped: self.others_stopped,
-            manifests: context::absolute(&self.manifests)?,
+            manifests: context::absolute_path(&self.manifests)?,
             data_dir: self.data_dir,
             global_arguments: global_arguments.map(|word| word.display().to_string()).collect(),
         })
@@ -215,7 +215,7 @@ async fn save_with_agent(address: String) -> Result<Vec<Notice>, AgentFailure> {
     let client = Client::connect(&address, &Credentials::default()).await;
     let client = client.map_err(|error| AgentFailure::Unreachable(error.to_string()))?;
 
-    let saved = client.save(&Hidden).await;
+    let saved = client.save(&NoProgress).await;
     let saved = saved.map_err(|error| AgentFailure::Failed(error.to_string()))?;
     Ok(saved.notices())
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::trust::memory::{Memory, Missing};
-use etcdr_operations::trust::recipients::{Anchor, Kept};
+use etcdr_operations::trust::recipients::{Anchor, PinState};
 use etcdr_operations::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
@@ -14,7 +14,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, SnapshotId, Subcomma
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, output};
 
 /// What can be done with the repository itself.
@@ -61,14 +61,14 @@ pub(super) struct AcceptArgs {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
         if let Self::Sign { signing_key } = self {
-            overrides.path("--signing-key", "repository.signing_key", signing_key.as_deref());
+            overrides.set_path("--signing-key", "repository.signing_key", signing_key.as_deref());
         }
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let repository = global.open().await?;
+        let repository = global.open_repository().await?;
         let now = context::now();
         match self {
             Self::Show => {}
@@ -106,7 +106,7 @@ async fn sign_metadata(global: &Global, repository: &Repository, now: DateTime<U
 
     let recipients = repository.info().recipients.join(", ");
     repository.sign_info(&key, now).await?;
-    output::say(format!("signed etcdr.json; snapshots are encrypted to {recipients}"));
+    output::print_stderr(format!("signed etcdr.json; snapshots are encrypted to {recipients}"));
     Ok(())
 }
 
@@ -117,13 +117,14 @@ async fn print_state(
     now: DateTime<Utc>,
 ) -> Result<ExitCode> {
     let settings = &global.settings;
-    let assessment = trust::weigh(settings, repository, now).await?;
-    let chosen = trust::look(settings, repository, now).await?;
+    let assessment = trust::assess_recipients(settings, repository, now).await?;
+    let chosen = trust::preview_recipients(settings, repository, now).await?;
     let listing = repository.list(&global.cluster).await?;
-    let missing = Memory::of(settings).missing(repository, &global.cluster, &listing, now).await?;
+    let missing =
+        Memory::from_settings(settings).missing(repository, &global.cluster, &listing, now).await?;
 
     let pinned = match &assessment.kept {
-        Kept::Pin(pin) => Some(KnownRepository {
+        PinState::Pin(pin) => Some(KnownRepository {
             repository_id: pin.repository_id.clone(),
             recipients: pin.recipients.clone(),
             since: pin.pinned_at,
@@ -165,8 +166,8 @@ async fn print_state(
     .with_notices(chosen.notices_at(NoticeLevel::Warning))
     .with_notices(missing);
 
-    output::notices(&report.notices(), global.quiet);
-    output::notices(&chosen.notices_at(NoticeLevel::Note), global.quiet);
+    output::print_notices(&report.notices(), global.quiet);
+    output::print_notices(&chosen.notices_at(NoticeLevel::Note), global.quiet);
     let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
     output::print(global.output, report, render_text)?;
     Ok(code)
@@ -230,7 +231,7 @@ impl AcceptArgs {
             .into());
         }
 
-        let memory = Memory::of(&global.settings);
+        let memory = Memory::from_settings(&global.settings);
         for id in &self.missing {
             if !memory.accept(id)? {
                 let what = format!("snapshot {id} is not in this host's local state");
@@ -240,7 +241,7 @@ impl AcceptArgs {
             }
         }
 
-        let repository = global.open().await?;
+        let repository = global.open_repository().await?;
         print_state(global, &repository, now).await
     }
 
@@ -277,11 +278,11 @@ impl AcceptArgs {
 /// that ID as part of the repository.
 async fn record_former_id(global: &Global, former_id: &str, now: DateTime<Utc>) -> Result<()> {
     // Reopen the repository, so that it uses the newly accepted ID.
-    let repository = global.open().await?;
+    let repository = global.open_repository().await?;
     let warning =
         trust::record_former_id(&global.settings, &repository, &global.cluster, former_id, now)
             .await?;
-    warning.iter().for_each(output::notice);
+    warning.iter().for_each(output::print_notice);
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use clap::ArgGroup;
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{BuildOptions, Reference, Resolution};
-use etcdr_operations::restore::{self, Fallback, Opened, Planned};
+use etcdr_operations::restore::{self, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
@@ -151,7 +151,7 @@ impl Args {
             {
                 continue;
             }
-            return Err(replicas::advised(global, name, failure).await);
+            return Err(replicas::with_replica_hint(global, name, failure).await);
         }
     }
 
@@ -162,7 +162,7 @@ impl Args {
         global: &Global,
         reference: &Reference,
         earlier_notices: Vec<Notice>,
-    ) -> Result<(Planned, Option<BuiltMoment>)> {
+    ) -> Result<(PlannedRestore, Option<BuiltMoment>)> {
         let (mut opened, built) = self.open_source(global, reference).await?;
         opened.add_notices(earlier_notices);
 
@@ -207,12 +207,12 @@ impl Args {
 
         // Hide the notice about the default token for a single member. It has no peers, so members
         // of an earlier restore with the same token cannot pose as them.
-        let hides_token = planned.report().members.len() == 1 && !details::are_shown();
+        let hides_token = planned.report().members.len() == 1 && !details::are_enabled();
         let print_new_notices = |notices: &[Notice]| {
             let unprinted = notices.iter().filter(|notice| !repository_notices.contains(notice));
             let unprinted = unprinted
                 .filter(|notice| !(hides_token && notice.is(NoticeKind::RestoreDefaultToken)));
-            output::notices(&unprinted.cloned().collect::<Vec<_>>(), global.quiet);
+            output::print_notices(&unprinted.cloned().collect::<Vec<_>>(), global.quiet);
         };
 
         if self.like_etcdutl && planned.is_carried_out() {
@@ -242,7 +242,7 @@ impl Args {
             print_new_notices(&notices);
             // Check the preflight result only now, so that a rejected plan is still printed.
             let preflight_notices = preflight?.notices();
-            output::notices(&preflight_notices, global.quiet);
+            output::print_notices(&preflight_notices, global.quiet);
             return Ok(exit_code::of_notices(&[notices, preflight_notices].concat()));
         }
 
@@ -250,11 +250,11 @@ impl Args {
         print_new_notices(&printed);
         let receipt = planned.carry_out(Arc::new(context::now), progress, stop).await?;
         let notices = receipt.plan.notices();
-        output::notices(notices.get(printed.len()..).unwrap_or_default(), global.quiet);
+        output::print_notices(notices.get(printed.len()..).unwrap_or_default(), global.quiet);
 
         if self.like_etcdutl && !global.quiet {
             for member in &receipt.plan.members {
-                output::say(format!("added member {} {}", member.id, member.name));
+                output::print_stderr(format!("added member {} {}", member.id, member.name));
             }
         }
         output::print(global.output, receipt, render::render_receipt)?;
@@ -279,9 +279,9 @@ impl Args {
         &self,
         global: &Global,
         reference: &Reference,
-    ) -> Result<(Opened, Option<BuiltMoment>)> {
+    ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
         let lookup = Lookup::in_one_repository(global, self.moment);
-        lookup.check(reference)?;
+        lookup.require_repository(reference)?;
         let resolver = &lookup.resolver;
 
         // A dry run must not create anything at the target, not even a directory.
@@ -313,7 +313,7 @@ impl Args {
 
         // On success, the notices are printed later, together with the plan's notices.
         let (opened, built) =
-            opened.await.inspect_err(|_| output::notices(&notices, global.quiet))?;
+            opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet))?;
         if built.is_some() && self.dry_run {
             let seconds = started_at.elapsed().as_secs_f64();
             notices.push(NoticeKind::RestoreBuildTime.with(format!(

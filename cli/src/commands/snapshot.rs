@@ -17,7 +17,7 @@ use etcdr_schemas::ExitCode;
 use super::restore::etcdutl_compat;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 
 pub(super) use import::import_file;
 pub(super) use save::{StoringFlags, save_once};
@@ -38,11 +38,11 @@ pub(super) enum Command {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
         match self {
-            Self::Save(args) => args.layer(overrides),
-            Self::Import(args) => args.layer(overrides),
-            Self::Delete(args) => args.layer(overrides),
+            Self::Save(args) => args.add_overrides(overrides),
+            Self::Import(args) => args.add_overrides(overrides),
+            Self::Delete(args) => args.add_overrides(overrides),
             _ => {}
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_agent::admin::{Client, Credentials};
-use etcdr_agent::pages::format::{proven, relative, span};
+use etcdr_agent::pages::format::{last_passed_drill, relative, span};
 use etcdr_agent::status::health;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::plural::counted;
@@ -46,7 +46,7 @@ pub(super) struct Args {
         value_name = "TIME",
         num_args = 0..=1,
         default_missing_value = "2s",
-        value_parser = crate::options::duration
+        value_parser = crate::options::parse_duration
     )]
     watch: Option<Duration>,
 
@@ -132,10 +132,10 @@ impl Args {
         loop {
             let (report, code) = fetch_report().await?;
             if self.watch.is_some() && global.output == OutputFormat::Table {
-                output::erase()?;
+                output::clear_screen()?;
             }
             match self.watch {
-                Some(_) => output::print_on(global.output, report, render_text)?,
+                Some(_) => output::print_streaming(global.output, report, render_text)?,
                 None => output::print(global.output, report, render_text)?,
             }
 
@@ -156,7 +156,7 @@ fn overall_health(report: &StatusReport) -> Health {
 }
 
 fn render_text(report: &StatusReport) -> String {
-    match table::width() {
+    match table::max_width() {
         Some(columns) => brief::render(report, &overall_health(report), columns),
         None => render_full(report),
     }
@@ -179,7 +179,7 @@ fn render_full(report: &StatusReport) -> String {
             [] => "NONE: snapshots are not encrypted".to_owned(),
             list => list.join(", "),
         };
-        lines.push(text_wrap::hanging(&format!("encrypted to         {list}"), VALUE_COLUMN));
+        lines.push(text_wrap::wrap_indented(&format!("encrypted to         {list}"), VALUE_COLUMN));
     }
     if let Some(id) = report.cluster_id {
         lines.push(format!("etcd cluster         {id}"));
@@ -193,7 +193,7 @@ fn render_full(report: &StatusReport) -> String {
         [] => "yes".to_owned(),
         reasons => format!("NO: {}", reasons.join("; ")),
     };
-    lines.push(text_wrap::hanging(&format!("ready to save        {ready}"), VALUE_COLUMN));
+    lines.push(text_wrap::wrap_indented(&format!("ready to save        {ready}"), VALUE_COLUMN));
     if let Some(quorum) = &report.quorum {
         let text =
             quorum.responding().filter(|_| quorum.held).unwrap_or_else(|| quorum.to_string());
@@ -218,8 +218,8 @@ fn render_full(report: &StatusReport) -> String {
 
     lines.push(String::new());
     for warning in brief::other_warnings(report, &health) {
-        lines.push(text_wrap::labelled(&brief::warning_line(warning)));
-        lines.push(text_wrap::labelled(&format!("  next: {}", warning.next)));
+        lines.push(text_wrap::wrap_labeled(&brief::warning_line(warning)));
+        lines.push(text_wrap::wrap_labeled(&format!("  next: {}", warning.next)));
     }
     lines.extend(brief::verdict_lines(&health, report));
     lines.join("\n")
@@ -230,11 +230,11 @@ fn storage_lines(report: &StatusReport) -> Vec<String> {
     let Some(stored) = &report.stored else { return Vec::new() };
     let snapshots = counted(stored.snapshots, "snapshot");
     let mut lines =
-        vec![format!("stored               {snapshots}, {}", output::bytes(stored.bytes))];
+        vec![format!("stored               {snapshots}, {}", output::format_bytes(stored.bytes))];
 
     if stored.unlisted_images > 0 {
         let count = counted(stored.unlisted_images, "object");
-        let size = output::bytes(stored.unlisted_bytes);
+        let size = output::format_bytes(stored.unlisted_bytes);
         let text = format!("plus {size} in {count} of deleted or unfinished snapshots");
         lines.push(format!("{:VALUE_COLUMN$}{text}", ""));
     }
@@ -243,7 +243,7 @@ fn storage_lines(report: &StatusReport) -> Vec<String> {
 
 /// Renders the first line of the status: the data that would be lost if etcd failed now.
 fn data_loss_line(health: &Health) -> String {
-    text_wrap::hanging(&format!("potential data loss  {}", health.loss), VALUE_COLUMN)
+    text_wrap::wrap_indented(&format!("potential data loss  {}", health.loss), VALUE_COLUMN)
 }
 
 /// Renders the state of the change archive.
@@ -260,7 +260,7 @@ fn archive_line(stream: &StreamStatus, now: DateTime<Utc>) -> String {
             format!("active, {} behind", span(lag_seconds))
         }
     };
-    text_wrap::hanging(&format!("change archive       {text}"), VALUE_COLUMN)
+    text_wrap::wrap_indented(&format!("change archive       {text}"), VALUE_COLUMN)
 }
 
 /// Renders the latest verification, consistency check and drill, and the quota usage.
@@ -273,15 +273,15 @@ fn check_lines(report: &StatusReport) -> Vec<String> {
             .map_or("passed".into(), |cause| format!("DAMAGED: {cause}"));
         let when = relative(verification.at, report.at);
         let line = format!("last verification    {result}, level {}, {when}", verification.level);
-        lines.push(text_wrap::hanging(&line, VALUE_COLUMN));
+        lines.push(text_wrap::wrap_indented(&line, VALUE_COLUMN));
     }
     if let Some(time) = report.compared_at {
         let when = relative(time, report.at);
         lines.push(format!("consistency check    last full check {when}"));
     }
     if let Some(drills) = &report.drills {
-        let line = format!("restore drills       {}", proven(drills, report.at));
-        lines.push(text_wrap::hanging(&line, VALUE_COLUMN));
+        let line = format!("restore drills       {}", last_passed_drill(drills, report.at));
+        lines.push(text_wrap::wrap_indented(&line, VALUE_COLUMN));
     }
     lines.extend(quota_line(report));
     lines
@@ -290,8 +290,9 @@ fn check_lines(report: &StatusReport) -> Vec<String> {
 /// Renders the database size relative to its quota, and the estimated time until it is full.
 fn quota_line(report: &StatusReport) -> Option<String> {
     let usage = report.quota.as_ref();
-    let usage = usage
-        .map(|quota| format!("{} of {}, ", output::bytes(quota.size), output::bytes(quota.quota)));
+    let usage = usage.map(|quota| {
+        format!("{} of {}, ", output::format_bytes(quota.size), output::format_bytes(quota.quota))
+    });
 
     let state = if report.refuses_writes() {
         format!("WRITES ARE REJECTED: run {}", Subcommand::Recover.args(["--reclaim-space"]))
@@ -301,7 +302,7 @@ fn quota_line(report: &StatusReport) -> Option<String> {
             format!("full in {}", span(seconds_left))
         })
     };
-    Some(text_wrap::hanging(
+    Some(text_wrap::wrap_indented(
         &format!("quota                {}{state}", usage.unwrap_or_default()),
         VALUE_COLUMN,
     ))
@@ -351,14 +352,14 @@ fn members_table(report: &StatusReport) -> String {
             member.id.to_string(),
             state.to_owned(),
             member.version.clone().unwrap_or_else(|| "-".to_owned()),
-            member.db_size.map_or("-".to_owned(), output::bytes),
-            member.db_size_in_use.map_or("-".to_owned(), output::bytes),
+            member.db_size.map_or("-".to_owned(), output::format_bytes),
+            member.db_size_in_use.map_or("-".to_owned(), output::format_bytes),
         ]
     };
 
     let columns =
         [("MEMBER", 0), ("ID", 2), ("STATE", 0), ("VERSION", 3), ("DATABASE", 1), ("IN USE", 4)];
-    output::table(columns, &report.members.iter().map(row).collect::<Vec<_>>())
+    output::render_table(columns, &report.members.iter().map(row).collect::<Vec<_>>())
 }
 
 fn replicas_table(report: &StatusReport) -> String {
@@ -380,7 +381,7 @@ fn replicas_table(report: &StatusReport) -> String {
     });
 
     let columns = [("REPLICA", 0), ("STATE", 0), ("LATEST", 1), ("LAG", 2), ("ARCHIVED UNTIL", 2)];
-    output::table(columns, &rows.collect::<Vec<_>>())
+    output::render_table(columns, &rows.collect::<Vec<_>>())
 }
 
 fn schedules_table(report: &StatusReport) -> String {
@@ -396,5 +397,5 @@ fn schedules_table(report: &StatusReport) -> String {
     });
 
     let columns = [("SCHEDULE", 0), ("CRON", 2), ("NEXT", 0), ("LAST SNAPSHOT", 1)];
-    output::table(columns, &rows.collect::<Vec<_>>())
+    output::render_table(columns, &rows.collect::<Vec<_>>())
 }

@@ -10,8 +10,8 @@ use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
-use crate::resolve::finder;
+use crate::overrides::Overrides;
+use crate::resolve::new_finder;
 use crate::{context, output, text_wrap};
 
 mod fold;
@@ -30,10 +30,10 @@ pub(super) enum Command {
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
         match self {
-            Self::Run(args) => args.layer(overrides),
-            Self::Fold(args) => args.layer(overrides),
+            Self::Run(args) => args.add_overrides(overrides),
+            Self::Fold(args) => args.add_overrides(overrides),
             Self::Status | Self::History(_) => {}
         }
     }
@@ -50,19 +50,19 @@ impl Command {
 
 /// Prints the ranges that the change archive covers, and checks that `now` can be restored.
 async fn print_status(global: &Global) -> Result<ExitCode> {
-    let repository = global.open().await?;
+    let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let histories = archive::survey(&repository, cluster).await?;
     let parts = histories.iter().flat_map(SurveyedHistory::parts).collect();
-    let hashed = histories.last().and_then(SurveyedHistory::hashed);
+    let hashed = histories.last().and_then(SurveyedHistory::last_hashed_revision);
     let Gaps { missing: gaps, restored } = Gaps::of_revisions(&histories);
     let now = context::now();
     let report = StreamReport { cluster: cluster.clone(), at: now, parts, gaps, restored, hashed };
 
-    let memory = Memory::of(&global.settings);
+    let memory = Memory::from_settings(&global.settings);
     let missing_changes = memory.missing_changes(&repository, cluster, report.at).await?;
     let warn_about_missing =
-        || missing_changes.iter().for_each(|missing| output::notice(&missing.notice()));
+        || missing_changes.iter().for_each(|missing| output::print_notice(&missing.notice()));
 
     if report.parts.is_empty() {
         // The archive may appear empty because the cluster name is misspelled.
@@ -77,11 +77,11 @@ async fn print_status(global: &Global) -> Result<ExitCode> {
 
     // Archived changes can be restored only on top of an earlier snapshot.
     let identities = Identities::default();
-    match finder(global, &repository, &identities).find(MomentName::Now, None).await {
+    match new_finder(global, &repository, &identities).find(MomentName::Now, None).await {
         // The missing changes were already reported above.
         Err(Error::Gone { .. }) => Ok(ExitCode::Warnings),
         Err(error) => {
-            output::notice(
+            output::print_notice(
                 &NoticeKind::ArchiveNotRestorable
                     .with(format!("cannot restore the latest recovery point: {error}")),
             );
@@ -102,7 +102,7 @@ pub(in crate::commands) const EMPTY_ARCHIVE_MESSAGE: &str = "The change archive 
 pub(in crate::commands) fn archive_end_note() -> String {
     let text = "The archive advances only when etcd's data changes. To see whether it is up to \
         date, run `etcdr status`.";
-    text_wrap::hanging(text, 0)
+    text_wrap::wrap_indented(text, 0)
 }
 
 fn render_text(report: &StreamReport) -> String {
@@ -146,5 +146,5 @@ pub(in crate::commands) fn render_ranges(parts: &[StreamPart]) -> String {
         .collect();
 
     let columns = [("FROM", 0), ("TO", 0), ("START (UTC)", 2), ("END (UTC)", 1), ("TIMELINE", 3)];
-    output::table(columns, &rows)
+    output::render_table(columns, &rows)
 }

@@ -8,7 +8,7 @@ use super::Cli;
 use crate::exit::CliError;
 
 /// Returns an error that names the intended command, if the unknown command is a common guess.
-pub(crate) fn suggest(error: &clap::Error) -> Option<CliError> {
+pub(crate) fn suggest_command(error: &clap::Error) -> Option<CliError> {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return None;
     }

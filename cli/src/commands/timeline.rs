@@ -24,17 +24,23 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         note_newer_secondary(global).await;
 
-        let repository = global.open().await?;
+        let repository = global.open_repository().await?;
         let cluster = &global.cluster;
         let now = context::now();
         let (mut periods, _) = timeline::read(&global.settings, &repository, now).await?;
 
-        let max_reports = drill_reports::MOST;
-        match drill_reports::of_cluster(&global.settings, &repository, cluster, max_reports, now)
-            .await
+        let max_reports = drill_reports::MAX_REPORTS;
+        match drill_reports::read_for_cluster(
+            &global.settings,
+            &repository,
+            cluster,
+            max_reports,
+            now,
+        )
+        .await
         {
             Ok(drills) => archive::note_drills(&mut periods, &drills.history),
-            Err(error) => output::notice(
+            Err(error) => output::print_notice(
                 &NoticeKind::MetadataUnreadable
                     .with(format!("cannot read the drill reports: {error}")),
             ),
@@ -55,7 +61,7 @@ async fn note_newer_secondary(global: &Global) {
 
     let command = Subcommand::Timeline.args(["--repository"]).value(&name);
     let text = message![format!("repository {name} has newer recovery points; run "), command];
-    output::notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
+    output::print_notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
 }
 
 fn render_text(report: &TimelineReport) -> String {
@@ -63,13 +69,13 @@ fn render_text(report: &TimelineReport) -> String {
         return format!("cluster {} has no recovery points", report.cluster);
     }
 
-    let ids = ShortIds::of(report.periods.iter().flat_map(|period| &period.snapshots));
+    let ids = ShortIds::new(report.periods.iter().flat_map(|period| &period.snapshots));
     let timeline_end = report.periods.last().map(|last| last.to);
     let rows: Vec<_> =
         report.periods.iter().map(|period| period_row(period, &ids, timeline_end)).collect();
 
     let columns = [("FROM (UTC)", 0), ("TO", 0), ("REVISIONS", 1), ("RECOVERY POINTS", 0)];
-    let table = output::table(columns, &rows);
+    let table = output::render_table(columns, &rows);
     match report.periods.last().map(|last| last.kind) {
         Some(PeriodKind::Changes) => format!("{table}\n{}", super::stream::archive_end_note()),
         _ => table,
@@ -91,7 +97,8 @@ fn period_row(
 
     let (to, description) = match period.kind {
         PeriodKind::Snapshot => {
-            let short_id = period.snapshots.first().map(|id| ids.shown(id)).unwrap_or_default();
+            let short_id =
+                period.snapshots.first().map(|id| ids.abbreviate(id)).unwrap_or_default();
             (String::new(), format!("snapshot {short_id}"))
         }
         PeriodKind::Changes => {

@@ -16,7 +16,7 @@ use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{EtcdFlags, Global};
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::resolve::MomentFlags;
 use crate::{output, signals};
 use connection::Connection;
@@ -105,8 +105,8 @@ pub(super) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.etcd.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.etcd.add_overrides(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
@@ -151,7 +151,8 @@ impl Args {
         let Connection { client, status, .. } = etcd;
         let options = Options { replace: self.replace, force: self.force };
         let request = undelete::Request { objects, client, status, options, encryption };
-        let (plan, mut report) = request.plan(output::notice).await?.map_err(rejection_error)?;
+        let (plan, mut report) =
+            request.plan(output::print_notice).await?.map_err(rejection_error)?;
 
         let mut completion = Ok(());
         if !self.yes {
@@ -163,7 +164,7 @@ impl Args {
         } else {
             let store = ReceiptStore::begin(global, self, etcd, &plan, &report)?;
             // After a signal, wait for the requests in flight, so that the receipt is accurate.
-            drop(stop.wind_up(signals::WIND_UP));
+            drop(stop.request_grace_period(signals::GRACE_PERIOD));
             let mut outcome = plan.carry_out(client, stop).await;
             let watch_result =
                 self.watch_restored(global, etcd, &mut outcome, encryption, stop).await;
@@ -175,7 +176,7 @@ impl Args {
         // A user on another host cannot open the receipt, and needs all undo commands.
         let render_text = |report: &_| render::restore_report(report, self.transfer.reads_stdin());
         if self.prints_receipt() {
-            output::print_on_stderr(report, render_text);
+            output::print_result_to_stderr(report, render_text);
         } else {
             output::print(global.output, report, render_text)?;
         }
@@ -200,7 +201,11 @@ impl Args {
         let Span(duration) = self.watch;
         let count = outcome.kubernetes_objects().len();
         if count > 0 && duration > Duration::ZERO && !global.quiet {
-            output::say(format!("watching {} for {}", render::object_count(count), self.watch));
+            output::print_stderr(format!(
+                "watching {} for {}",
+                render::object_count(count),
+                self.watch
+            ));
         }
 
         outcome.confirm(&etcd.client, duration, encryption, stop).await.map_err(|error| CliError {

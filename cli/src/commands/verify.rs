@@ -155,11 +155,11 @@ impl Args {
         print_findings(&report.findings);
         if !report.ok {
             let damaged_id = report.subject.parse().ok();
-            for advice in replicas::mending(global, damaged_id.as_slice()).await {
-                output::say(advice.to_string());
+            for advice in replicas::repair_advice(global, damaged_id.as_slice()).await {
+                output::print_stderr(advice.to_string());
             }
-            output::say(" safe: Nothing was changed. Other snapshots are not affected.");
-            output::say(format!(" next: {}", verify::use_another()));
+            output::print_stderr(" safe: Nothing was changed. Other snapshots are not affected.");
+            output::print_stderr(format!(" next: {}", verify::use_another()));
         }
         output::print(global.output, report, |report| render_text(report, first_level))?;
         Ok(code)
@@ -210,7 +210,7 @@ async fn run_verification(
         Reference::Name(name) => {
             files::check_level(global, level)?;
             let selected = Lookup::new(global, flags).select(name).await?;
-            let has_warnings = selected.code() == ExitCode::Warnings;
+            let has_warnings = selected.exit_code() == ExitCode::Warnings;
             reject_keyless_point_in_time(&selected.global, &selected.value, flags, level).await?;
             (selected.global, Reference::Name(selected.value), has_warnings)
         }
@@ -219,10 +219,10 @@ async fn run_verification(
 
     let flags = if level < Level::Content { MomentFlags::SNAPSHOT_ONLY } else { flags };
     let lookup = Lookup::in_one_repository(&global, flags);
-    lookup.check(&reference)?;
+    lookup.require_repository(&reference)?;
 
     let resolver = &lookup.resolver;
-    let create_file = &scratch::temporary;
+    let create_file = &scratch::file_in_temp_dir;
     let options =
         BuildOptions { history: History::All, file: create_file, progress: &resolver.progress };
     let mut resolution = resolver.build(&reference, options).await;
@@ -239,12 +239,12 @@ async fn run_verification(
 
     let report = match &resolution.result {
         Err(Error::UnusableFile { name, state: FileState::Damaged, reason }) => {
-            output::notices(&resolution.notices, global.quiet);
+            output::print_notices(&resolution.notices, global.quiet);
             unpack_failure_report(name, reason, level)
         }
         _ => {
-            let resolved = lookup.report(&reference, resolution).await?;
-            has_warnings |= resolved.code() == ExitCode::Warnings;
+            let resolved = lookup.report_resolution(&reference, resolution).await?;
+            has_warnings |= resolved.exit_code() == ExitCode::Warnings;
             print_hidden_checks(&resolved.notices, global.quiet);
             resolver.verify(resolved.value, level, create_file, stop).await?
         }
@@ -259,7 +259,7 @@ fn print_hidden_checks(notices: &[Notice], quiet: bool) {
         notice.is(NoticeKind::PitrHashVerified) || notice.is(NoticeKind::PitrChecksumsVerified)
     };
     let checks = notices.iter().filter(is_check);
-    checks.filter(|check| !quiet && details::hides(check)).for_each(output::notice);
+    checks.filter(|check| !quiet && details::should_hide(check)).for_each(output::print_notice);
 }
 
 /// Rejects the levels `manifest` and `object` for a point in time, because verifying it requires
@@ -272,7 +272,7 @@ async fn reject_keyless_point_in_time(
 ) -> Result<()> {
     if level >= Level::Content
         || !Query::new(name, flags.snapshot_only).is_point_in_time()
-        || global.open().await?.histories(&global.cluster).await?.is_empty()
+        || global.open_repository().await?.histories(&global.cluster).await?.is_empty()
     {
         return Ok(());
     }
@@ -309,16 +309,16 @@ fn print_findings(findings: &[Finding]) {
     while let Some(finding) = findings.next() {
         let Finding { code, place, message, .. } = finding;
         if message.contains(place) {
-            output::say(format!("{code}: {message}"));
+            output::print_stderr(format!("{code}: {message}"));
         } else {
-            output::say(format!("{code}: {place}: {message}"));
+            output::print_stderr(format!("{code}: {place}: {message}"));
         }
 
         // Skip advice that is already printed at the end of the report.
         let is_last_of_code = findings.peek().is_none_or(|next| next.code != finding.code);
         let has_general_advice = verify::DAMAGED_KINDS.iter().any(|kind| kind.code == code);
         if is_last_of_code && !has_general_advice {
-            output::say(format!("    {}", finding.advice));
+            output::print_stderr(format!("    {}", finding.advice));
         }
     }
 }
@@ -344,7 +344,7 @@ fn render_text(report: &VerifyReport, first_level: Level) -> String {
     let revision =
         report.revision.map_or_else(String::new, |revision| format!(", revision {revision}"));
     let line = format!("{} is {verdict} at level {}{revision}", report.subject, report.level);
-    lines.push(text_wrap::hanging(&line, 2));
+    lines.push(text_wrap::wrap_indented(&line, 2));
 
     if report.ok && report.level == Level::Structure {
         lines.push("Use --level semantic to also check revisions, leases and users.".to_owned());

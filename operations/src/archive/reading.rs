@@ -7,7 +7,7 @@
 //! database, and `fallback` skips corrupt snapshots and segments.
 
 use crate::Error;
-use crate::setup::trust::known::Unread;
+use crate::setup::trust::known::UnreadObjects;
 
 pub(super) mod base_snapshots;
 pub(super) mod builder;
@@ -35,13 +35,13 @@ type Decision<T> = Result<T, DecisionError>;
 #[derive(Debug)]
 enum DecisionError {
     /// The caller must read these objects from the repository and then retry.
-    Unread(Unread),
+    Unread(UnreadObjects),
     /// The operation failed, and reading more objects would not help.
     Failed(Error),
 }
 
-impl From<Unread> for DecisionError {
-    fn from(unread: Unread) -> Self {
+impl From<UnreadObjects> for DecisionError {
+    fn from(unread: UnreadObjects) -> Self {
         Self::Unread(unread)
     }
 }
@@ -54,7 +54,7 @@ impl<E: Into<Error>> From<E> for DecisionError {
 
 /// Separates pending reads (the outer `Err`) from the final result (the inner `Result`), so that
 /// `?` propagates only the pending reads.
-fn split_pending_reads<T>(decision: Decision<T>) -> Result<Result<T, Error>, Unread> {
+fn split_pending_reads<T>(decision: Decision<T>) -> Result<Result<T, Error>, UnreadObjects> {
     match decision {
         Ok(value) => Ok(Ok(value)),
         Err(DecisionError::Failed(error)) => Ok(Err(error)),

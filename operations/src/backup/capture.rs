@@ -29,19 +29,23 @@ use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};
 use comparison::Comparison;
-use health::Health;
+use health::ClusterHealth;
 use ingest::{IngestTarget, IngestedImage};
-use query::{NoAnswer, Question, ask};
-use source::Source;
+use query::{FailedQuery, OptionalQuery, run_query};
+use source::SourceMember;
 
-pub(crate) use agreement::{Answer, MemberHash, weigh};
+pub(crate) use agreement::{HashResponse, MemberHash, compare_hashes};
 pub use attempt::{may_retry, unsigned_warning};
+pub(crate) use hash_requests::caches_compaction_hashes;
 pub use hash_requests::hash_at;
-pub(crate) use hash_requests::keeps_hashes;
-pub use health::{ReachError, reach, reported_alarms};
+pub use health::{ReachError, connect_to_member, reported_alarms};
 pub use pace::Pace;
 pub use policy::AgreementPolicy;
-pub use query::PATIENCE;
+pub use query::ETCD_QUERY_TIMEOUT;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Always, PATIENCE, Saved, Tries, reach};
 
 mod agreement;
 mod attempt;
@@ -110,14 +114,14 @@ impl SaveRequest {
             tool_version: tool_version.to_owned(),
             trigger: None,
             pace: Some(Pace::new(&config.capture, config.etcd.metrics_url.clone())),
-            agreement: AgreementPolicy::of(&config.agreement, in_window(&config.agreement, now)),
+            agreement: AgreementPolicy::new(&config.agreement, in_window(&config.agreement, now)),
         })
     }
 }
 
 /// A snapshot that has been committed to the repository.
 #[derive(Debug)]
-pub struct Saved {
+pub struct SaveOutcome {
     /// The manifest, as stored in the repository.
     pub manifest: Manifest,
     /// Problems that need attention, including the manifest's `suspect` reasons.
@@ -135,9 +139,9 @@ pub struct Saved {
     pub stages: Stages,
 }
 
-etcdr_schemas::has_notices!(Saved { warnings: Warning, notes: Note });
+etcdr_schemas::has_notices!(SaveOutcome { warnings: Warning, notes: Note });
 
-impl Saved {
+impl SaveOutcome {
     /// Creates the result for a stored snapshot, without notices or timings.
     #[must_use]
     pub fn new(manifest: Manifest, succession: Succession) -> Self {
@@ -155,7 +159,7 @@ impl Saved {
     /// Returns the notices about other etcd clusters that use the same cluster name.
     #[must_use]
     pub fn lineage(&self) -> LineageRemarks {
-        LineageRemarks::of(&self.manifest, &self.succession)
+        LineageRemarks::new(&self.manifest, &self.succession)
     }
 
     /// Returns all warnings and notes, including those of [`Self::lineage`].
@@ -200,12 +204,12 @@ pub async fn save<G: Gate>(
     clock: &Clock,
     progress: &Arc<dyn Progress>,
     gate: &G,
-) -> Result<Vec<Saved>, G::Error> {
+) -> Result<Vec<SaveOutcome>, G::Error> {
     let examine_start = Instant::now();
-    let source = source::choose(request.endpoints.clone(), request.max_lag).await?;
+    let source = source::choose_member(request.endpoints.clone(), request.max_lag).await?;
     let cluster_id = source.status().map(|status| status.cluster_id);
     let (health, previous) = tokio::join!(
-        health::examine(&source),
+        health::query_health(&source),
         comparison::load_previous(repository, &request.cluster, cluster_id),
     );
     let examine = examine_start.elapsed();
@@ -245,12 +249,12 @@ const MAX_SAVED_GROUPS: usize = 3;
 ///
 /// This is a single member if there is a majority, and one member of each group otherwise.
 async fn select_sources(
-    source: Source,
-    health: &Health,
+    source: SourceMember,
+    health: &ClusterHealth,
     comparison: Comparison,
-) -> Vec<(Source, Comparison)> {
-    let Some(source_id) = source.member() else { return vec![(source, comparison)] };
-    let groups = comparison.verdict.sources(source_id).into_iter().take(MAX_SAVED_GROUPS);
+) -> Vec<(SourceMember, Comparison)> {
+    let Some(source_id) = source.member_id() else { return vec![(source, comparison)] };
+    let groups = comparison.verdict.groups_to_save(source_id).into_iter().take(MAX_SAVED_GROUPS);
 
     let mut sources = Vec::new();
     for group in groups.filter(|group| !group.contains(&source_id)) {
@@ -270,18 +274,21 @@ async fn select_sources(
 
 /// Returns the first member of `group` that catches up with the cluster, as confirmed by a
 /// linearizable read. The read is skipped without quorum. Logs a warning if no member qualifies.
-async fn find_up_to_date_member(group: &[MemberId], health: &Health) -> Option<Source> {
+async fn find_up_to_date_member(
+    group: &[MemberId],
+    health: &ClusterHealth,
+) -> Option<SourceMember> {
     let mut reason = "none of those members responded".to_owned();
     for member in health.others.iter().filter(|member| group.contains(&member.status.member_id)) {
-        let read = match health.lost() {
-            None => {
-                ask(Question::LinearizableRead, member.client.current_revision()).await.map(drop)
-            }
+        let read = match health.lost_quorum() {
+            None => run_query(OptionalQuery::LinearizableRead, member.client.current_revision())
+                .await
+                .map(drop),
             Some(_) => Ok(()),
         };
         match read {
             Ok(()) => {
-                return Some(Source {
+                return Some(SourceMember {
                     client: member.client.clone(),
                     options: member.options.clone(),
                     status: Ok(member.status.clone()),
@@ -301,7 +308,7 @@ struct SaveContext<'a> {
     request: &'a SaveRequest,
     clock: &'a Clock,
     progress: &'a Arc<dyn Progress>,
-    health: &'a Health,
+    health: &'a ClusterHealth,
     stages: Stages,
 }
 
@@ -316,19 +323,23 @@ struct StoredImage {
 impl SaveContext<'_> {
     /// Uploads the snapshot stream of `source`. `index` numbers the snapshots of one save, so that
     /// their IDs differ.
-    async fn store_image(&self, source: &Source, index: usize) -> Result<StoredImage, Error> {
+    async fn store_image(&self, source: &SourceMember, index: usize) -> Result<StoredImage, Error> {
         let started_at = (self.clock)();
         let pace = self.request.pace.as_deref();
 
         // Without quorum there are no writes to protect, and waiting for a read would slow down
         // what may be the last chance of a backup.
-        let monitored_pace = self.request.pace.as_ref().filter(|_| self.health.lost().is_none());
-        let _monitor = monitored_pace.and_then(|pace| pace.watch(&source.client, &source.options));
+        let monitored_pace =
+            self.request.pace.as_ref().filter(|_| self.health.lost_quorum().is_none());
+        let _monitor = monitored_pace
+            .and_then(|pace| pace.start_latency_monitor(&source.client, &source.options));
 
         // Start the timer first, because etcd opens its read transaction when the request arrives.
-        pace.inspect(|pace| pace.opening());
-        let stream = source.open(self.health.silent, self.request.stall_timeout).await?;
-        pace.inspect(|pace| pace.opened(stream.total()));
+        pace.inspect(|pace| pace.start_timer());
+        let stream = source
+            .open_snapshot_stream(self.health.is_source_unresponsive, self.request.stall_timeout)
+            .await?;
+        pace.inspect(|pace| pace.set_total_bytes(stream.total()));
         self.progress.begin("saving", Some(stream.total()));
 
         let nonce_offset = u32::try_from(index).unwrap_or(u32::MAX);
@@ -341,30 +352,30 @@ impl SaveContext<'_> {
             pace,
         };
         let ingested = ingest::store_stream(target, stream, self.progress).await?;
-        Ok(StoredImage { ingested, started_at, stream_duration: pace.map(Pace::held) })
+        Ok(StoredImage { ingested, started_at, stream_duration: pace.map(Pace::stream_duration) })
     }
 
     /// Stores the host files, then builds and commits the manifest for `image`.
     async fn write_manifest<G: Gate>(
         &self,
         image: StoredImage,
-        source: &Source,
+        source: &SourceMember,
         comparison: Comparison,
         gate: &G,
-    ) -> Result<Saved, G::Error> {
+    ) -> Result<SaveOutcome, G::Error> {
         let StoredImage { ingested, started_at, stream_duration } = image;
         let IngestedImage { id, verified, scanned, timing } = ingested;
         let health = self.health;
         let facts = scanned.facts;
 
         let mismatches = comparison.verdict.suspect_reasons.iter().cloned();
-        let suspect: Vec<_> = mismatches.chain(health.suspicions(facts.revision)).collect();
+        let suspect: Vec<_> = mismatches.chain(health.suspect_reasons(facts.revision)).collect();
         let failed_queries: Vec<_> =
-            health.unasked.iter().chain(&comparison.verdict.failed_queries).collect();
+            health.failed_queries.iter().chain(&comparison.verdict.failed_queries).collect();
 
         let mut warnings = health.warnings.clone();
         for failure in &failed_queries {
-            warnings.push(NoticeKind::EtcdQueryFailed.with(failure.sentence()));
+            warnings.push(NoticeKind::EtcdQueryFailed.with(failure.render_text()));
         }
         let (files, file_warnings) = self.store_host_files(&id).await;
         warnings.extend(file_warnings);
@@ -398,7 +409,7 @@ impl SaveContext<'_> {
             hash_kv,
             agreement: Some(agreement),
             alarms: health.alarms.clone(),
-            unasked: failed_queries.into_iter().map(NoAnswer::to_manifest_entry).collect(),
+            unasked: failed_queries.into_iter().map(FailedQuery::to_manifest_entry).collect(),
             warnings: manifest_warnings,
             suspect,
             trigger: self.request.trigger.clone(),
@@ -414,8 +425,8 @@ impl SaveContext<'_> {
             Stages { commit: commit_start.elapsed(), ..timing.into_stages(self.stages) };
         stages.stream = stream_duration.unwrap_or(stages.stream);
 
-        let without_quorum = health.lost().is_some();
-        Ok(Saved { without_quorum, stages, ..Saved::new(manifest, succession) }
+        let without_quorum = health.lost_quorum().is_some();
+        Ok(SaveOutcome { without_quorum, stages, ..SaveOutcome::new(manifest, succession) }
             .with_notices(warnings.into_iter().chain(facts.empty_note())))
     }
 
@@ -475,9 +486,9 @@ pub trait Gate: Send + Sync {
 
 /// A [`Gate`] that allows every commit, for callers that do not compete for a lock.
 #[derive(Debug, Clone, Copy)]
-pub struct Always;
+pub struct AlwaysCommit;
 
-impl Gate for Always {
+impl Gate for AlwaysCommit {
     type Error = Error;
 
     fn may_commit<'a>(&'a self, _: &'a Manifest) -> BoxFuture<'a, Result<Option<Duration>, Error>> {
@@ -504,7 +515,7 @@ etcdr_schemas::has_notices!(LineageRemarks { warning: Warning, note: Note });
 impl LineageRemarks {
     /// Creates the notices for a snapshot that has just been committed.
     #[must_use]
-    pub fn of(manifest: &Manifest, succession: &Succession) -> Self {
+    pub fn new(manifest: &Manifest, succession: &Succession) -> Self {
         let name = &manifest.cluster;
         let cluster_id = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
 
@@ -553,10 +564,14 @@ fn truncate_warnings(warnings: &[Notice]) -> Vec<String> {
 }
 
 /// Builds the manifest's description of the member that the snapshot was taken from.
-fn manifest_source(source: &Source, health: &Health, facts: &ImageFacts) -> ManifestSource {
+fn manifest_source(
+    source: &SourceMember,
+    health: &ClusterHealth,
+    facts: &ImageFacts,
+) -> ManifestSource {
     let status = source.status();
     ManifestSource {
-        member_id: source.member(),
+        member_id: source.member_id(),
         endpoint: source.options.endpoint.clone(),
         server_version: status.map(|status| status.version.clone()),
         storage_version: facts.storage_version.clone(),
@@ -594,23 +609,23 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// Storage requests are retried for a limited time. Snapshots are retried a limited number of times
 /// instead, because each attempt is expensive for etcd and for the storage backend.
 #[derive(Debug, Clone, Copy)]
-pub struct Tries {
+pub struct RetryBudget {
     backoff: Backoff,
     retries_left: u32,
     failures: u32,
 }
 
-impl Tries {
+impl RetryBudget {
     /// Creates a retry budget from the `capture` settings.
     #[must_use]
-    pub const fn of(config: &CaptureConfig) -> Self {
+    pub const fn new(config: &CaptureConfig) -> Self {
         let backoff = Backoff { first: config.retry_pause.0, most: MAX_RETRY_DELAY };
         Self { backoff, retries_left: config.retries, failures: 0 }
     }
 
     /// Records a failure and returns the delay before the next attempt, or `None` if no retries are
     /// left. `random` determines the jitter.
-    pub fn again(&mut self, random: u32) -> Option<Duration> {
+    pub fn next_delay(&mut self, random: u32) -> Option<Duration> {
         self.retries_left = self.retries_left.checked_sub(1)?;
         self.failures += 1;
         Some(self.backoff.pause(self.failures, random))
@@ -627,11 +642,11 @@ mod tests {
     fn retries_are_limited_and_delays_grow() {
         let config =
             CaptureConfig { retries: 3, retry_pause: Span::seconds(5), ..Default::default() };
-        let mut tries = Tries::of(&config);
-        let delays = [(); 5].map(|()| tries.again(u32::MAX).map(|delay| delay.as_secs()));
+        let mut tries = RetryBudget::new(&config);
+        let delays = [(); 5].map(|()| tries.next_delay(u32::MAX).map(|delay| delay.as_secs()));
         assert_eq!(delays, [Some(5), Some(10), Some(20), None, None]);
 
         let no_retries = CaptureConfig { retries: 0, ..config };
-        assert_eq!(Tries::of(&no_retries).again(0), None);
+        assert_eq!(RetryBudget::new(&no_retries).next_delay(0), None);
     }
 }

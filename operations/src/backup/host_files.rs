@@ -30,7 +30,7 @@ const OPTIONAL_FILES: [&str; 2] = ["super-admin.conf", "instance-config.yaml"];
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
 /// Returns the warning that host files are not saved to an unencrypted repository.
-pub(crate) fn not_encrypted() -> Notice {
+pub(crate) fn unencrypted_warning() -> Notice {
     NoticeKind::FilesUnencrypted.with(message![
         Message::code("files"),
         " is set, but host files are not saved, because they contain the cluster's private keys, \
@@ -60,7 +60,7 @@ pub(crate) fn collect(paths: &[PathBuf]) -> CollectedFiles {
     }
 
     let api_server = collected.files.values().find(|file| file.path.ends_with(API_SERVER));
-    let api_server = api_server.and_then(StaticPod::saved);
+    let api_server = api_server.and_then(StaticPod::from_host_file);
     for path in api_server.iter().flat_map(StaticPod::files) {
         collected.add(&path, fs::metadata(&path));
     }
@@ -206,7 +206,7 @@ pub(crate) async fn store(
     if paths.is_empty() {
         return (None, Vec::new());
     }
-    let Some(recipients) = recipients else { return (None, vec![not_encrypted()]) };
+    let Some(recipients) = recipients else { return (None, vec![unencrypted_warning()]) };
 
     let failure_warning = |error: &dyn std::error::Error| {
         vec![NoticeKind::FilesNotSaved.with(message![
@@ -261,7 +261,7 @@ pub(crate) fn write(file: &HostFile, destination: &Path) -> io::Result<()> {
 
     let mut output = OutFile::create(destination).map_err(io::Error::other)?;
     io::Write::write_all(&mut output, bytes)?;
-    match chown(output.now_at(), Some(file.uid), Some(file.gid)) {
+    match chown(output.current_path(), Some(file.uid), Some(file.gid)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
         other => other?,
     }

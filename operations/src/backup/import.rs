@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use chrono::{DateTime, SubsecRound as _, Utc};
 use etcdr_repository::newest::SKEW;
-use etcdr_repository::{Committed, Recent, Repository, SealOptions, SigningKey};
+use etcdr_repository::{Committed, RecentSnapshots, Repository, SealOptions, SigningKey};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::facts::{ImageFacts, Membership};
-use etcdr_restore_engine::stream::{Form, as_snapshot_file};
+use etcdr_restore_engine::stream::{FileFormat, as_snapshot_file};
 use etcdr_schemas::manifest::{self, Image, ImageKind, Manifest, Source};
 use etcdr_schemas::{
     ClusterId, ClusterName, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId, Subcommand,
@@ -18,7 +18,7 @@ use etcdr_schemas::{
 use futures_util::stream;
 use tokio::sync::mpsc;
 
-use crate::backup::capture::Saved;
+use crate::backup::capture::SaveOutcome;
 use crate::backup::capture::ingest::{self, IngestTarget, IngestedImage};
 use crate::{Clock, Error};
 
@@ -61,7 +61,7 @@ impl TakenAt {
     /// Derives the time from a file's modification time. Returns [`Self::Unknown`] if that time is
     /// missing, implausibly old or too far in the future.
     #[must_use]
-    pub fn of_file(modified: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
+    pub fn from_modification_time(modified: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
         let latest_plausible = now.checked_add_signed(SKEW).unwrap_or(now);
         let is_plausible = |time: &DateTime<Utc>| {
             time.timestamp() >= MIN_PLAUSIBLE_TIMESTAMP && *time <= latest_plausible
@@ -96,7 +96,7 @@ pub async fn import(
     chunks: Chunks,
     clock: &Clock,
     progress: &Arc<dyn Progress>,
-) -> Result<Saved, Error> {
+) -> Result<SaveOutcome, Error> {
     // The ID contains the time at which the snapshot was taken, so that sorting and retention work
     // correctly.
     let taken_at = request.taken_at.time().map(|time| time.trunc_subsecs(0));
@@ -128,7 +128,7 @@ pub async fn import(
         taken_at,
         finished_at: clock(),
         tool_version: request.tool_version,
-        ..manifest(id, request.cluster, request.label, &facts, image)
+        ..build_manifest(id, request.cluster, request.label, &facts, image)
     };
     let mut notes = import_notes(&manifest, request.taken_at, &origin);
     notes.extend(facts.empty_note());
@@ -136,12 +136,12 @@ pub async fn import(
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
     let warnings = import_warnings(form, &manifest.id);
-    Ok(Saved::new(manifest, succession).with_notices(warnings).with_notices(notes))
+    Ok(SaveOutcome::new(manifest, succession).with_notices(warnings).with_notices(notes))
 }
 
 /// Builds a manifest for an imported file, containing only the information found in the file
 /// itself.
-pub(crate) fn manifest(
+pub(crate) fn build_manifest(
     id: SnapshotId,
     cluster: ClusterName,
     label: String,
@@ -208,8 +208,8 @@ async fn identify_cluster(
     let computed_id = membership.cluster_id();
     let lookup = async {
         let listing = repository.list(cluster).await?;
-        let mut recent = Recent::of(repository, cluster, &listing, now);
-        recent.more().await?;
+        let mut recent = RecentSnapshots::new(repository, cluster, &listing, now);
+        recent.load_next_window().await?;
 
         let manifests = recent.snapshots().iter().filter_map(|snapshot| snapshot.loaded.as_ref());
         let shares_member = |manifest: &Manifest| {
@@ -272,9 +272,9 @@ fn import_notes(manifest: &Manifest, taken_at: TakenAt, origin: &ClusterOrigin) 
 }
 
 /// Returns a warning if the imported file is a raw database, which has no checksum.
-fn import_warnings(form: Option<Form>, id: &SnapshotId) -> Vec<Notice> {
+fn import_warnings(form: Option<FileFormat>, id: &SnapshotId) -> Vec<Notice> {
     match form {
-        Some(Form::RawDatabase) => vec![NoticeKind::ImportRawDatabase.with(message![
+        Some(FileFormat::RawDatabase) => vec![NoticeKind::ImportRawDatabase.with(message![
             "the file is a raw database without a checksum, so earlier corruption would go \
              undetected. Check the data with ",
             Subcommand::Verify.command().value(id).args(["--level", "structure"])
@@ -287,7 +287,10 @@ fn import_warnings(form: Option<Form>, id: &SnapshotId) -> Vec<Notice> {
 /// original format.
 ///
 /// This function blocks. On failure, it sends the error as the last item and returns `None`.
-fn send_chunks(chunks: Chunks, sender: &mpsc::Sender<Result<Bytes, EngineError>>) -> Option<Form> {
+fn send_chunks(
+    chunks: Chunks,
+    sender: &mpsc::Sender<Result<Bytes, EngineError>>,
+) -> Option<FileFormat> {
     let mut send_chunk = |bytes| {
         let aborted_error = |_| io::Error::other("the upload was aborted");
         sender.blocking_send(Ok(bytes)).map_err(aborted_error)

@@ -19,7 +19,7 @@ use crate::support::stop;
 /// A kind of operation that gives stronger guarantees after a failure than the underlying library
 /// error states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum OperationKind {
     /// A save or an import.
     Save,
     /// A prune, or a deletion by name.
@@ -32,11 +32,11 @@ impl Error {
     /// Returns the diagnosis for this error, with the safety guarantee of the operation that it
     /// ended.
     #[must_use]
-    pub fn diagnosis_after(&self, work: Work) -> Diagnosis {
+    pub fn diagnosis_after(&self, work: OperationKind) -> Diagnosis {
         let safe = match work {
-            Work::Save => SNAPSHOT_NOT_SAVED,
-            Work::Delete => LISTED_SNAPSHOTS_INTACT,
-            Work::Rotate => ROTATION_RESUMABLE,
+            OperationKind::Save => SNAPSHOT_NOT_SAVED,
+            OperationKind::Delete => LISTED_SNAPSHOTS_INTACT,
+            OperationKind::Rotate => ROTATION_RESUMABLE,
         };
         match self {
             Self::Repository(RepositoryError::CommitUnsure { .. }) => self.diagnosis(),

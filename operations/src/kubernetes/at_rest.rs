@@ -120,7 +120,7 @@ impl EncryptionConfig {
     /// Returns the Kubernetes metadata of a value, decrypting the value first if possible.
     #[must_use]
     pub fn metadata(&self, key: &[u8], value: &[u8]) -> Metadata {
-        Metadata::of(self.open(key, value).as_deref().unwrap_or(value))
+        Metadata::parse(self.open(key, value).as_deref().unwrap_or(value))
     }
 
     /// Returns the providers for an object's resource. Rules that name the resource take precedence

@@ -95,7 +95,7 @@ impl Host {
 
     /// Returns the `--initial-cluster` value for a cluster of only this member.
     #[must_use]
-    pub fn alone(&self) -> String {
+    pub fn single_member_initial_cluster(&self) -> String {
         let urls = self.peer_urls.split(',').map(|url| format!("{}={url}", self.name));
         urls.collect::<Vec<_>>().join(",")
     }
@@ -109,12 +109,12 @@ impl Host {
     pub(crate) fn client_url(&self) -> String {
         let advertised = self.etcd.flag("advertise-client-urls");
         let first = advertised.and_then(|urls| urls.split(',').next());
-        first.map_or_else(|| self.connect().endpoint, str::to_owned)
+        first.map_or_else(|| self.connect_options().endpoint, str::to_owned)
     }
 
     /// Returns the options for connecting to this member with kubeadm's health-check certificate.
     #[must_use]
-    pub fn connect(&self) -> ConnectOptions {
+    pub fn connect_options(&self) -> ConnectOptions {
         let urls = self.etcd.flag("listen-client-urls").unwrap_or_default();
         let urls = urls.replace("//0.0.0.0:", "//127.0.0.1:");
         let local = urls.split(',').find(|url| url.contains("//127.0.0.1:"));
@@ -134,7 +134,7 @@ impl Host {
     /// port. The list may be outdated, and has no IDs.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        let endpoint = self.connect().endpoint;
+        let endpoint = self.connect_options().endpoint;
         let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
         let parse_member = |pair: &str| {
             let (name, url) = pair.split_once('=')?;
@@ -307,7 +307,7 @@ mod tests {
         let api_server = "[--advertise-address=fd00::1, --secure-port=6444, --client-ca-file=/ca]";
         let host = Host { api_server: StaticPod::parse(api_server), ..host(flags, "/d").unwrap() };
 
-        let connect = host.connect();
+        let connect = host.connect_options();
         assert_eq!(connect.endpoint, "https://127.0.0.1:2379");
         assert_eq!(connect.cert.unwrap(), Path::new("/ssl/etcd/healthcheck-client.crt"));
         assert_eq!(host.api_url().unwrap().0, "https://[fd00::1]:6444");

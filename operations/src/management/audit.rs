@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{
-    AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Proof, Repository,
-    StoreFault, layout,
+    AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Repository, StoreFault,
+    VerificationStatus, layout,
 };
 use etcdr_schemas::report::{AuditReport, AuditState, AuditVerdict, Finding};
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
@@ -40,6 +40,10 @@ pub use checkpoints::Destination;
 pub use choose::{Budget, Selection};
 pub use files::run_on_files;
 pub use sequence::Limits;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::proofs;
 
 mod baseline;
 mod checkpoints;
@@ -236,12 +240,12 @@ pub async fn last(
 ///
 /// # Errors
 /// Fails if the reports cannot be read. If access to them is denied, the result is empty instead.
-pub async fn proofs(
+pub async fn read_snapshot_results(
     repository: &Repository,
     cluster: &ClusterName,
     objects: &ClusterObjects,
     now: DateTime<Utc>,
-) -> Result<BTreeMap<SnapshotId, Proof>, RepositoryError> {
+) -> Result<BTreeMap<SnapshotId, VerificationStatus>, RepositoryError> {
     let query = history::HistoryQuery { ids: &objects.ids, resume: None, now };
     let names = objects.reports.iter().rev().copied();
     match history::read(repository, cluster, names, query).await {

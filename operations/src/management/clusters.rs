@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::Taken;
+use etcdr_repository::SnapshotTime;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, RepositoryStatus};
 use etcdr_schemas::units::Span;
@@ -83,10 +83,11 @@ pub async fn survey(repositories: &[Settings], cached: bool, now: DateTime<Utc>)
 async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Survey {
     let Config { repository, drills, .. } = &settings.config;
     let file = cache_path(settings);
-    let cached_survey =
-        file.as_ref().and_then(|file| state::read_up_to(file, MAX_CACHE_BYTES).ok().flatten());
+    let cached_survey = file
+        .as_ref()
+        .and_then(|file| state::read_json_with_limit(file, MAX_CACHE_BYTES).ok().flatten());
     let mut survey: Survey = cached_survey.unwrap_or_default();
-    repository.called().clone_into(&mut survey.repository.name);
+    repository.display_name().clone_into(&mut survey.repository.name);
     survey.repository.files = repository.has_files();
 
     let keys: Vec<_> = repository.public_key.iter().chain(&drills.public_keys).cloned().collect();
@@ -105,7 +106,7 @@ async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>
             survey.keys = keys;
             survey.repository.listed_at = Some(now);
             survey.repository.set_notices(notes);
-            if let Some(Err(error)) = file.map(|file| state::write(&file, &survey)) {
+            if let Some(Err(error)) = file.map(|file| state::write_json(&file, &survey)) {
                 tracing::debug!(%error, "cannot cache the cluster list");
             }
         }
@@ -116,7 +117,7 @@ async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>
 
 /// Returns the path of the cached survey, or `None` if this host has no usable state directory.
 fn cache_path(settings: &Settings) -> Option<PathBuf> {
-    Some(settings.state().ok()??.file("clusters.json"))
+    Some(settings.state().ok()??.path_of("clusters.json"))
 }
 
 impl Survey {
@@ -185,7 +186,7 @@ fn evaluate_ages(
     drill_target_age: Span,
     now: DateTime<Utc>,
 ) {
-    let age = |time| Some(Taken::imported(time, now).age(now)?.num_seconds().unsigned_abs());
+    let age = |time| Some(SnapshotTime::imported(time, now).age(now)?.num_seconds().unsigned_abs());
     status.target_age_seconds = target_age.0.as_secs();
     status.age_seconds = age(status.taken_at);
     let backups = Backups {

@@ -24,13 +24,17 @@ use etcdr_schemas::{
 };
 
 pub use changes::{CopiedUntil, CopyChanges};
-pub use etcdr_repository::Turn;
+pub use etcdr_repository::TransferThrottle;
 pub use files::CopyFiles;
 pub use survey::{Survey, Wanted};
 
 use crate::Clock;
 pub use crate::Error;
-use crate::archive::{copy_hold, is_of_archive};
+use crate::archive::{copy_hold, is_archive_hold};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Attendants;
 
 /// The parameters of a copy between two repositories.
 pub struct CopyRequest<'a> {
@@ -46,13 +50,13 @@ pub struct CopyRequest<'a> {
 }
 
 /// The clock, progress reporter and flow control for a copy.
-pub struct Attendants<'a> {
+pub struct CopyContext<'a> {
     /// The source of the current time.
     pub clock: &'a Clock,
     /// The receiver of progress updates.
     pub progress: &'a dyn Progress,
     /// A callback that is awaited before each part of the snapshot data is transferred.
-    pub turn: &'a Turn,
+    pub turn: &'a TransferThrottle,
     /// A callback that is called before each snapshot. The copy stops if it returns `false`.
     pub goes_on: &'a (dyn Fn() -> bool + Send + Sync),
 }
@@ -78,7 +82,7 @@ impl CopyRequest<'_> {
 
     /// Copies the snapshots that `survey` shows as missing, newest first. Snapshots that are
     /// corrupt in the source are skipped.
-    pub async fn run(&self, survey: &Survey, context: &Attendants<'_>) -> Copied {
+    pub async fn run(&self, survey: &Survey, context: &CopyContext<'_>) -> Copied {
         let mut rows = survey.rows(&self.wanted, (context.clock)());
         let mut run = CopyRun { request: self, warnings: Vec::new() };
         let mut failure = run.copy_snapshots(survey, &mut rows, context).await.err();
@@ -106,7 +110,7 @@ impl CopyRequest<'_> {
                 .with(format!("skipped {}: {}", manifest.key, manifest.reason))
         }));
 
-        let mut totals = CopyTotals { there: survey.there(), ..CopyTotals::default() };
+        let mut totals = CopyTotals { there: survey.count_in_target(), ..CopyTotals::default() };
         for row in &snapshots {
             let count = match row.outcome {
                 CopyOutcome::Copied => &mut totals.copied,
@@ -149,7 +153,7 @@ impl CopyRun<'_> {
         &mut self,
         survey: &Survey,
         rows: &mut [CopiedSnapshot],
-        context: &Attendants<'_>,
+        context: &CopyContext<'_>,
     ) -> Result<(), Error> {
         self.record_origins(survey, (context.clock)()).await?;
 
@@ -197,7 +201,7 @@ impl CopyRun<'_> {
         let CopyRequest { from, to, cluster, .. } = self.request;
         let ledger = from.ledger(cluster).await.map_err(Error::CopySource)?;
         let origin = Origin { inventory: survey.inventory(), ledger: &ledger };
-        let in_target = survey.ids_there();
+        let in_target = survey.ids_in_target();
         let is_logged = to.explain_gaps(cluster, origin, (&in_target, missing_ids), now).await;
         if !is_logged.map_err(|error| self.target_error(error))? {
             let problem = if to.deletes_unsigned() {
@@ -217,7 +221,7 @@ impl CopyRun<'_> {
     async fn copy_snapshot(
         &mut self,
         row: &CopiedSnapshot,
-        context: &Attendants<'_>,
+        context: &CopyContext<'_>,
     ) -> Result<(CopyOutcome, Option<String>), Error> {
         let id = &row.id;
         let CopyRequest { from, to, cluster, .. } = self.request;
@@ -250,7 +254,9 @@ impl CopyRun<'_> {
     async fn record_origins(&mut self, survey: &Survey, now: DateTime<Utc>) -> Result<(), Error> {
         let CopyRequest { to, cluster, .. } = self.request;
         let mut has_unsigned_record = false;
-        for origin_id in survey.homes().into_iter().filter(|origin_id| *origin_id != to.id()) {
+        for origin_id in
+            survey.origin_repository_ids().into_iter().filter(|origin_id| *origin_id != to.id())
+        {
             let record = CopyRecord {
                 copy_of: origin_id.to_owned(),
                 repository_id: to.id().to_owned(),
@@ -284,7 +290,7 @@ impl CopyRun<'_> {
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let CopyRequest { from, to, cluster, .. } = self.request;
-        let mut in_target = survey.ids_there();
+        let mut in_target = survey.ids_in_target();
         let copied_rows = rows.iter().filter(|row| row.outcome == CopyOutcome::Copied);
         in_target.extend(copied_rows.map(|row| row.id));
 
@@ -313,7 +319,7 @@ impl CopyRun<'_> {
     ) -> Result<(), RepositoryError> {
         let CopyRequest { to, cluster, .. } = self.request;
         if let Some(HoldState::Holds(hold)) = to.hold_of(cluster, &old, now).await? {
-            let is_archive_hold = is_of_archive(&hold);
+            let is_archive_hold = is_archive_hold(&hold);
             copy_hold(to, cluster, Hold { snapshot: new, ..hold }, now).await?;
             if is_archive_hold {
                 to.release(cluster, &old).await?;

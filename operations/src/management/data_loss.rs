@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::Taken;
+use etcdr_repository::SnapshotTime;
 
 /// The times up to which one repository has a cluster's data.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +37,7 @@ pub fn potential_data_loss<'a>(
     repositories: impl IntoIterator<Item = Backups<'a>>,
     now: DateTime<Utc>,
 ) -> Option<DataLoss<'a>> {
-    let plausible_time = |time| Taken::imported(time, now).time();
+    let plausible_time = |time| SnapshotTime::imported(time, now).time();
     let losses = repositories.into_iter().filter_map(|backups| {
         backups.snapshot_at?;
         let since =

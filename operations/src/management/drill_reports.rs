@@ -11,8 +11,12 @@ use crate::management::notify;
 use crate::management::reports::{self, PersistedReport, ReportOrigin, ReportReadError};
 use crate::setup::settings::Settings;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{KeptDrills, MOST, of_cluster};
+
 /// The maximum number of drill reports shown on a page or in a list.
-pub const MOST: usize = 60;
+pub const MAX_REPORTS: usize = 60;
 /// The maximum number of reports that are read to find the last verdict sent to the webhook.
 const MAX_NOTIFICATION_LOOKBACK: usize = 5;
 /// The maximum number of reports that are read concurrently.
@@ -32,7 +36,7 @@ pub type ListedDrill = (DrillId, DateTime<Utc>);
 
 /// The stored drill reports of a cluster.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct KeptDrills {
+pub struct StoredDrills {
     /// The newest valid report, if there is one.
     pub newest: Option<DrillReport>,
     /// A summary of each report that was read. Full reports can be large, so they are not retained.
@@ -110,7 +114,8 @@ async fn read_last_notified(
 ) -> Result<Option<DrillVerdict>, Error> {
     let cluster = &report.cluster;
     let now = report.ended_at;
-    let earlier = of_cluster(settings, repository, cluster, MAX_NOTIFICATION_LOOKBACK, now).await?;
+    let earlier =
+        read_for_cluster(settings, repository, cluster, MAX_NOTIFICATION_LOOKBACK, now).await?;
     Ok(earlier.newest.and_then(|previous| previous.notified))
 }
 
@@ -119,13 +124,13 @@ async fn read_last_notified(
 ///
 /// # Errors
 /// Fails if the storage backend fails or a public key cannot be read.
-pub async fn of_cluster(
+pub async fn read_for_cluster(
     settings: &Settings,
     repository: &Repository,
     cluster: &ClusterName,
     max_reports: usize,
     now: DateTime<Utc>,
-) -> Result<KeptDrills, Error> {
+) -> Result<StoredDrills, Error> {
     let keys = settings.drill_public_keys()?;
     let listed = repository.reports(cluster).await?;
     Ok(read(repository, cluster, &listed, &keys, max_reports, now).await?)
@@ -146,7 +151,7 @@ pub async fn read(
     extra_keys: &[PublicKey],
     max_reports: usize,
     now: DateTime<Utc>,
-) -> Result<KeptDrills, RepositoryError> {
+) -> Result<StoredDrills, RepositoryError> {
     // Reports with an ID in the future are not read, so they cannot displace the newest genuine
     // report, however many there are.
     let is_in_future = |(drill, _): &&ListedDrill| drill.time() > add_skew(now, newest::SKEW);
@@ -166,7 +171,7 @@ pub async fn read(
         earlier: past_drills.len().saturating_sub(max_reports) as u64,
     };
 
-    let mut stored = KeptDrills { newest: None, history };
+    let mut stored = StoredDrills { newest: None, history };
     past_drills.truncate(max_reports);
     let read_listed = |(drill, stored_at): &ListedDrill| {
         read_report(repository, cluster, (*drill, *stored_at), extra_keys, now)

@@ -5,7 +5,7 @@ use etcdr_repository::{Error, HoldState, Repository};
 use etcdr_schemas::hold::StreamHold;
 use etcdr_schemas::{ClusterName, Hold, SnapshotId};
 
-use crate::archive::{self, FoundMoment, Held};
+use crate::archive::{self, FoundMoment, HoldEntry};
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 
@@ -33,9 +33,9 @@ pub enum Release {
     /// Nothing was changed, because either no hold or several holds match.
     Unchanged {
         /// All holds that protect the target.
-        holds: Vec<Held>,
+        holds: Vec<HoldEntry>,
         /// The holds that match: none or several.
-        matching: Vec<Held>,
+        matching: Vec<HoldEntry>,
     },
 }
 
@@ -85,14 +85,14 @@ impl Target<'_> {
         if let [hold] = matching.as_slice() {
             // Otherwise the next prune on this host would report the hold as missing. That prune
             // records the remaining holds again.
-            Memory::of(settings).forget_hold(&hold.snapshot);
+            Memory::from_settings(settings).forget_hold(&hold.snapshot);
             let remaining = archive::release(repository, cluster, hold, now).await?;
             return Ok(Release::Released { remaining: remaining.map(Box::new) });
         }
 
         // An unreadable hold has no known owner, so it is released by snapshot ID alone.
         if holds.is_empty() && point_in_time.is_none() && owner.is_none() {
-            Memory::of(settings).forget_hold(&snapshot);
+            Memory::from_settings(settings).forget_hold(&snapshot);
             if repository.release(cluster, &snapshot).await? {
                 return Ok(Release::Released { remaining: None });
             }
@@ -106,7 +106,7 @@ impl Target<'_> {
     /// Fails if the storage backend fails.
     pub async fn stored_hold(
         &self,
-        holds: &[Held],
+        holds: &[HoldEntry],
         now: DateTime<Utc>,
     ) -> Result<Option<Hold>, Error> {
         let Some(first) = holds.first() else { return Ok(None) };
@@ -117,7 +117,7 @@ impl Target<'_> {
     }
 
     /// Returns `true` if `hold` is on exactly this target and, if `owner` is given, has that owner.
-    fn matches(&self, hold: &Held, owner: Option<&str>) -> bool {
+    fn matches(&self, hold: &HoldEntry, owner: Option<&str>) -> bool {
         let is_on_target = match hold.last {
             Some(last) => self.point_in_time.is_some_and(|point| point.revision == last),
             None => hold.snapshot == self.snapshot,

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Clusters, Error, HoldState, Inventory, Proof, PublicKey, Repository, Taken, newest,
+    Candidate, Clusters, Error, HoldState, Inventory, PublicKey, Repository, SnapshotTime,
+    VerificationStatus, newest,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
@@ -68,7 +69,7 @@ pub async fn snapshots(
     }
 
     let mut notes = Vec::new();
-    let proofs = audit::proofs(repository, cluster, &inventory.objects, now).await;
+    let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
     let proofs = default_on_error(proofs, "audit reports", &mut notes);
     let drills = read_drill_times(repository, cluster, &inventory, drill_keys, now).await;
     let drills = default_on_error(drills, "drill reports", &mut notes);
@@ -76,7 +77,7 @@ pub async fn snapshots(
     let holds = default_on_error(repository.holds(cluster, now).await, "holds", &mut notes);
 
     let candidates = inventory.candidates(&proofs, now);
-    let clusters = Clusters::of(newest::window(&candidates));
+    let clusters = Clusters::from_snapshots(newest::window(&candidates));
     let mut snapshots = Vec::new();
     let mut image_lookups = 0;
     for (index, candidate) in candidates.iter().enumerate() {
@@ -93,13 +94,14 @@ pub async fn snapshots(
         let damaged = if !has_image {
             Some(IMAGE_MISSING)
         } else {
-            (proof == Some(&Proof::Damaged)).then_some(FAILED_AUDIT)
+            (proof == Some(&VerificationStatus::Damaged)).then_some(FAILED_AUDIT)
         };
-        let held = holds.get(&candidate.id).and_then(HoldState::holding);
+        let held = holds.get(&candidate.id).and_then(HoldState::hold_description);
         let earlier = candidates.get(index + 1..).unwrap_or_default();
-        let went_back_from = newest::went_back(earlier, candidate).map(|earlier| earlier.id);
+        let went_back_from =
+            newest::find_rollback_before(earlier, candidate).map(|earlier| earlier.id);
         let proven_at = drills.get(&candidate.id).copied();
-        let verified = proof == Some(&Proof::Audited) || proven_at.is_some();
+        let verified = proof == Some(&VerificationStatus::Audited) || proven_at.is_some();
         let entry = manifest.into_list_entry(candidate, damaged, &clusters, held);
         snapshots.push(SnapshotSummary { went_back_from, verified, proven_at, ..entry });
     }
@@ -225,7 +227,7 @@ impl ManifestSummary {
             suspect: self.suspect,
             held,
             taken_at: candidate.taken.time(),
-            dated_ahead: matches!(candidate.taken, Taken::Ahead { .. }),
+            dated_ahead: matches!(candidate.taken, SnapshotTime::Ahead { .. }),
             imported: self.imported,
             damaged: damaged.map(str::to_owned),
             went_back_from: None,

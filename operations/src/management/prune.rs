@@ -20,7 +20,7 @@ use etcdr_repository::retention::{self, Policy, Verdict};
 use etcdr_repository::sweep::{MAX_LISTED, SweepOptions};
 use etcdr_repository::{
     Candidate, Error as RepositoryError, HoldState, Inventory, RecordedDeletions, Repository,
-    StoreFault, Swept, newest,
+    StoreFault, SweepSummary, newest,
 };
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
@@ -33,13 +33,17 @@ use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId
 use futures_util::{StreamExt, stream};
 
 pub use crate::Error;
-use crate::archive::needed;
+use crate::archive::required_snapshots;
 use crate::archive::{KnownSnapshots, prune as prune_changes};
 use crate::management::audit;
 use crate::setup::trust::memory::Memory;
 
-pub use changes::old_changes;
+pub use changes::delete_expired_changes;
 pub use manual::{archive_retention, delete_and_forget};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::old_changes;
 
 /// The maximum number of manifests that are deleted concurrently.
 const MAX_CONCURRENT_DELETIONS: usize = 4;
@@ -118,7 +122,8 @@ pub async fn run(
     // may be the one that allows older changes to expire.
     let pruned = prune_changes(repository, cluster, known, archive_retention, now, dry_run).await?;
     let (stream, expired) = pruned.unzip();
-    let base_snapshots = needed(repository, cluster, known, expired.as_ref(), now).await?;
+    let base_snapshots =
+        required_snapshots(repository, cluster, known, expired.as_ref(), now).await?;
     hold_base_snapshots(base_snapshots, &mut holds);
 
     let verdicts = decide_verdicts(&policy, &inventory, candidates, &holds);
@@ -126,7 +131,7 @@ pub async fn run(
 
     let age = Duration::from_std(grace.0).unwrap_or(Duration::MAX);
     let options = SweepOptions { now, age, dry_run };
-    let mut swept_before = Swept::default();
+    let mut swept_before = SweepSummary::default();
     if let Mode::Execute { by } = mode {
         let deleter = SnapshotDeleter { repository, cluster, inventory: &inventory, by, now };
         match deleter.delete(&mut snapshots).await {
@@ -142,7 +147,7 @@ pub async fn run(
 
     // Snapshot data is deleted last, because a manifest without its data is a corrupt snapshot.
     // Recent data is kept, because it may belong to a save that has not committed yet.
-    let swept = swept_before.and(repository.sweep(cluster, &inventory, options).await?);
+    let swept = swept_before.merge(repository.sweep(cluster, &inventory, options).await?);
     warnings.extend(kept_images_warning(&swept));
 
     let totals = compute_totals(&snapshots, &swept);
@@ -216,13 +221,13 @@ pub async fn delete(
     if !force {
         let mut protected = newest::protected(&candidates);
         let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
-        let needed = needed(repository, cluster, known, None, now).await?;
+        let needed = required_snapshots(repository, cluster, known, None, now).await?;
         protected.extend(
             needed.into_iter().map(|id| (id, "it is the base snapshot for archived changes")),
         );
 
         for id in ids {
-            if let Some(why) = holds.get(id).and_then(HoldState::holding) {
+            if let Some(why) = holds.get(id).and_then(HoldState::hold_description) {
                 return Err(Error::Held { id: *id, why });
             }
             if let Some((_, why)) = protected.iter().find(|(protected_id, _)| protected_id == id) {
@@ -314,7 +319,7 @@ async fn read_input(
         }
     }
 
-    let proofs = audit::proofs(repository, cluster, &inventory.objects, now).await?;
+    let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
     Ok(PruneInput { inventory, holds, candidates, warnings })
 }
@@ -323,7 +328,7 @@ async fn read_input(
 /// not recorded in the local state.
 fn hold_base_snapshots(needed: BTreeSet<SnapshotId>, holds: &mut BTreeMap<SnapshotId, HoldState>) {
     for id in needed {
-        if holds.get(&id).and_then(HoldState::holding).is_none() {
+        if holds.get(&id).and_then(HoldState::hold_description).is_none() {
             holds.insert(id, HoldState::Needed);
         }
     }
@@ -404,7 +409,7 @@ fn is_pending_deletion(row: &PrunedSnapshot) -> bool {
 
 /// Returns a warning about snapshot data that was kept because it may belong to an unreadable
 /// manifest.
-fn kept_images_warning(swept: &Swept) -> Option<Notice> {
+fn kept_images_warning(swept: &SweepSummary) -> Option<Notice> {
     let (count, bytes) = swept.unsure;
     (count > 0).then(|| {
         NoticeKind::PruneObjectsKept.with(format!(
@@ -414,7 +419,7 @@ fn kept_images_warning(swept: &Swept) -> Option<Notice> {
     })
 }
 
-fn compute_totals(snapshots: &[PrunedSnapshot], swept: &Swept) -> PruneTotals {
+fn compute_totals(snapshots: &[PrunedSnapshot], swept: &SweepSummary) -> PruneTotals {
     let mut totals = PruneTotals {
         swept: swept.gone.0,
         swept_bytes: swept.gone.1,

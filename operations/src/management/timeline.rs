@@ -20,7 +20,8 @@ pub async fn read(
 ) -> Result<(Vec<TimelinePeriod>, Vec<SnapshotSummary>), Error> {
     let cluster = &settings.config.cluster;
     let keys = settings.drill_public_keys()?;
-    let listed = list::snapshots(repository, cluster, &Memory::of(settings), &keys, now).await?;
+    let listed =
+        list::snapshots(repository, cluster, &Memory::from_settings(settings), &keys, now).await?;
     let histories = archive::survey(repository, cluster).await?;
 
     let snapshots = listed.list.snapshots;

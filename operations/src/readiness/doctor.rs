@@ -17,7 +17,7 @@ use crate::backup::host_files;
 use crate::setup::key_pairs;
 use crate::setup::settings::Settings;
 use crate::setup::trust::recipients::Anchor;
-use crate::setup::trust::{self, Chosen};
+use crate::setup::trust::{self, RecipientChoice};
 
 /// Runs all configuration checks and returns their results.
 ///
@@ -82,13 +82,15 @@ impl ConfigChecker<'_> {
     async fn check_keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
         match repository {
             None => self.record_skipped("keys.recipients", "cannot open the repository"),
-            Some(repository) => match trust::look(self.settings, repository, now).await {
-                Err(error) => self.record_failed("keys.recipients", &error),
-                Ok(chosen) => {
-                    self.check_recipients(&chosen);
-                    self.check_host_files(chosen.recipients.is_some());
+            Some(repository) => {
+                match trust::preview_recipients(self.settings, repository, now).await {
+                    Err(error) => self.record_failed("keys.recipients", &error),
+                    Ok(chosen) => {
+                        self.check_recipients(&chosen);
+                        self.check_host_files(chosen.recipients.is_some());
+                    }
                 }
-            },
+            }
         }
 
         self.check_signing();
@@ -108,7 +110,7 @@ impl ConfigChecker<'_> {
             self.record(
                 "files",
                 Checked::Failed,
-                host_files::not_encrypted().text,
+                host_files::unencrypted_warning().text,
                 Some(advice.into()),
             );
         } else if let Some(warning) = collected.warnings.first() {
@@ -133,11 +135,11 @@ impl ConfigChecker<'_> {
         let has_signing_key = config.repository.signing_key.is_some();
         let has_public_key = config.repository.public_key.is_some();
 
-        match key_pairs::signing(self.settings) {
+        match key_pairs::check_signing_keys(self.settings) {
             Some(fault) if has_signing_key => {
                 self.record(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
             }
-            Some(fault) if key_pairs::saves(config) => {
+            Some(fault) if key_pairs::is_used_for_saving(config) => {
                 self.record(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
             }
             None if has_signing_key && has_public_key => {
@@ -154,7 +156,7 @@ impl ConfigChecker<'_> {
     }
 
     /// Reports the recipients that snapshots are encrypted to, and the source of that list.
-    fn check_recipients(&mut self, chosen: &Chosen) {
+    fn check_recipients(&mut self, chosen: &RecipientChoice) {
         const NAME: &str = "keys.recipients";
         if let Some(warning) = &chosen.warning {
             let advice = message![
@@ -203,7 +205,7 @@ impl ConfigChecker<'_> {
             return self.record_skipped("restore.identity", "cannot open the repository");
         };
 
-        let chosen = trust::look(self.settings, repository, now).await;
+        let chosen = trust::preview_recipients(self.settings, repository, now).await;
         let recipients = chosen.ok().and_then(|chosen| chosen.recipients);
         let key_check =
             recipients.map_or(Ok(()), |recipients| identities.check_can_open(&recipients));

@@ -63,12 +63,16 @@ use scenario::DrillContext;
 pub use request::{Caller, Choice, DrillRequest, EtcdChoice, ExpectedPrefix, Limits, Probes};
 pub use sandbox::clean;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Drilled, plant};
+
 /// The time that an interrupted drill has to stop its members and remove its sandbox.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of a finished drill, whatever its verdict.
 #[derive(Debug, Clone)]
-pub struct Drilled {
+pub struct DrillResult {
     /// The report to store and display.
     pub report: DrillReport,
     /// The exit code that corresponds to the verdict.
@@ -98,8 +102,8 @@ pub async fn run(
     settings: &Settings,
     request: &DrillRequest,
     caller: &Caller,
-) -> Result<Drilled, Error> {
-    let mut stop_signal = caller.stop.wind_up(TEARDOWN_TIMEOUT);
+) -> Result<DrillResult, Error> {
+    let mut stop_signal = caller.stop.request_grace_period(TEARDOWN_TIMEOUT);
 
     let mut files = None;
     let mut request = request.clone();
@@ -152,8 +156,8 @@ pub async fn run(
 
 /// Combines the outcomes of all scenarios. The worst one determines the verdict, summary and exit
 /// code.
-fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> Drilled {
-    let mut drilled = Drilled {
+fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> DrillResult {
+    let mut drilled = DrillResult {
         report: report.clone(),
         code: ExitCode::Done,
         next: None,
@@ -179,7 +183,7 @@ fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> 
         report.scenarios.push(outcome.run);
     }
 
-    Drilled { report, ..drilled }
+    DrillResult { report, ..drilled }
 }
 
 /// Runs a drill with one injected defect, and reports whether the intended check detected it.
@@ -188,7 +192,7 @@ fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> 
 ///
 /// # Errors
 /// Fails in the same cases as [`run`].
-pub async fn plant(
+pub async fn inject_defect(
     settings: &Settings,
     request: &DrillRequest,
     caller: &Caller,
@@ -259,4 +263,4 @@ fn not_started(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
 
-etcdr_schemas::has_notices!(Drilled { warnings: Warning, notes: Note });
+etcdr_schemas::has_notices!(DrillResult { warnings: Warning, notes: Note });

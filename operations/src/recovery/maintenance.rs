@@ -18,12 +18,16 @@ use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::backup::capture::quorum::{Read, Voices, judge};
-use crate::backup::capture::{self, PATIENCE, ReachError};
+use crate::backup::capture::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
+use crate::backup::capture::{self, ETCD_QUERY_TIMEOUT, ReachError};
 
 pub mod plan;
 
-pub use plan::{MAX_LAG, Refusal, Situation};
+pub use plan::{MAX_LAG, Refusal, RoundConditions};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{MemberSeen, Situation};
 
 /// The maximum time for a member to catch up after it has been defragmented.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -77,7 +81,7 @@ pub enum RoundEvent {
 pub async fn defragment(
     members: &Members,
     config: &DefragmentConfig,
-    situation: &(dyn Fn() -> Situation + Sync),
+    situation: &(dyn Fn() -> RoundConditions + Sync),
     emit: &mut (dyn FnMut(RoundEvent) + Send),
 ) -> Round {
     continue_round(members, config, situation, &mut BTreeSet::new(), emit).await
@@ -87,7 +91,7 @@ pub async fn defragment(
 pub(crate) async fn continue_round(
     members: &Members,
     config: &DefragmentConfig,
-    situation: &(dyn Fn() -> Situation + Sync),
+    situation: &(dyn Fn() -> RoundConditions + Sync),
     done: &mut BTreeSet<MemberId>,
     emit: &mut (dyn FnMut(RoundEvent) + Send),
 ) -> Round {
@@ -131,7 +135,7 @@ pub(crate) async fn continue_round(
 async fn next_member(
     members: &Members,
     config: &DefragmentConfig,
-    situation: &(dyn Fn() -> Situation + Sync),
+    situation: &(dyn Fn() -> RoundConditions + Sync),
     done: &BTreeSet<MemberId>,
 ) -> Result<Option<(MemberId, bool)>, Refusal> {
     let probe = members.probe(&[]).await.map_err(|error| Refusal::NotSeen(error.to_string()))?;
@@ -139,7 +143,7 @@ async fn next_member(
 
     let mut remaining = order.into_iter().filter(|member| !done.contains(member));
     let Some(member) = remaining.next() else { return Ok(None) };
-    plan::may_begin(member, wait_for_stream_count(members, member).await)?;
+    plan::require_no_snapshot_stream(member, wait_for_stream_count(members, member).await)?;
     Ok(Some((member, remaining.next().is_some())))
 }
 
@@ -234,7 +238,9 @@ pub async fn compact(
     config: &CompactConfig,
 ) -> Result<Option<Revision>, NodeError> {
     let current = client.current_revision().await?;
-    let Some(revision) = plan::compact_at(current, config.keep_revisions) else { return Ok(None) };
+    let Some(revision) = plan::compaction_revision(current, config.keep_revisions) else {
+        return Ok(None);
+    };
     match client.maintenance().compact(revision, false).await {
         Ok(()) => Ok(Some(revision)),
         // Another client or an earlier run has already compacted to this revision or beyond.
@@ -250,7 +256,7 @@ const MAX_MEMBERS: usize = 32;
 
 /// A cluster member and the result of querying its status.
 #[derive(Debug, Clone)]
-pub struct MemberSeen {
+pub struct ObservedMember {
     /// The member ID.
     pub id: MemberId,
     /// The member's name, which is empty if the member has not started yet.
@@ -265,7 +271,7 @@ pub struct MemberSeen {
     pub state: Result<MemberState, String>,
 }
 
-impl MemberSeen {
+impl ObservedMember {
     /// Converts this entry to a [`Member`] that can be connected to. The peer URLs are left empty.
     #[must_use]
     pub fn member(&self) -> Member {
@@ -306,7 +312,7 @@ pub struct MemberState {
 #[derive(Debug, Clone, Default)]
 pub struct Probe {
     /// The members, each with its state or the error from querying it.
-    pub members: Vec<MemberSeen>,
+    pub members: Vec<ObservedMember>,
     /// The active alarms.
     pub alarms: Vec<Alarm>,
 }
@@ -314,17 +320,17 @@ pub struct Probe {
 /// Determines from the members' responses whether the cluster has quorum. Returns `None` if no
 /// member responded.
 #[must_use]
-pub fn quorum_of(members: &[MemberSeen]) -> Option<Quorum> {
-    let has_responded = |member: &&MemberSeen| member.state.is_ok();
+pub fn quorum_of(members: &[ObservedMember]) -> Option<Quorum> {
+    let has_responded = |member: &&ObservedMember| member.state.is_ok();
     let states = members.iter().filter_map(|member| member.state.as_ref().ok());
     let reports_leader: Vec<bool> = states.map(|state| state.knows_leader).collect();
 
-    let voices = Voices {
+    let voices = VoterResponses {
         voters: members.iter().filter(|member| member.voter).count(),
         answering: members.iter().filter(|member| member.voter).filter(has_responded).count(),
         leader: (!reports_leader.is_empty()).then(|| reports_leader.contains(&true)),
     };
-    judge(Read::NotAsked, voices)
+    evaluate_quorum(ReadOutcome::NotAsked, voices)
 }
 
 /// A handle for querying all members of a cluster, which are discovered through the local member.
@@ -337,7 +343,7 @@ pub struct Members {
 impl Members {
     /// Creates a handle that uses `options` to connect to the local member.
     #[must_use]
-    pub const fn through(options: ConnectOptions) -> Self {
+    pub const fn new(options: ConnectOptions) -> Self {
         Self { options, metrics_url: None }
     }
 
@@ -355,8 +361,8 @@ impl Members {
     ///
     /// # Errors
     /// Fails if the local member's status cannot be read. Errors from other members are returned in
-    /// [`MemberSeen::state`].
-    pub async fn probe(&self, last_known: &[MemberSeen]) -> Result<Probe, NodeError> {
+    /// [`ObservedMember::state`].
+    pub async fn probe(&self, last_known: &[ObservedMember]) -> Result<Probe, NodeError> {
         let client = Client::connect(&self.options).await?;
         let local_status = with_timeout(&client, client.status()).await?;
 
@@ -381,14 +387,14 @@ impl Members {
         Ok(Probe { members: join_all(probes).await, alarms })
     }
 
-    async fn probe_member(&self, member: Member, local_status: &Status) -> MemberSeen {
+    async fn probe_member(&self, member: Member, local_status: &Status) -> ObservedMember {
         let is_own = member.id == local_status.member_id;
         let state = if is_own {
             Ok(state_from_status(local_status.clone()))
         } else {
             self.query_state(&member).await
         };
-        MemberSeen {
+        ObservedMember {
             id: member.id,
             name: member.name,
             own: is_own,
@@ -402,15 +408,15 @@ impl Members {
     /// is not queried, and gets `local_error` as its state.
     pub async fn probe_others(
         &self,
-        last_known: Vec<MemberSeen>,
+        last_known: Vec<ObservedMember>,
         local_error: &str,
-    ) -> Vec<MemberSeen> {
+    ) -> Vec<ObservedMember> {
         let probes = last_known.into_iter().take(MAX_MEMBERS).map(|previous| async move {
             if previous.own {
-                return MemberSeen { state: Err(local_error.to_owned()), ..previous };
+                return ObservedMember { state: Err(local_error.to_owned()), ..previous };
             }
             let state = self.query_state(&previous.member()).await;
-            MemberSeen { state, ..previous }
+            ObservedMember { state, ..previous }
         });
         join_all(probes).await
     }
@@ -424,11 +430,11 @@ impl Members {
     /// Queries a member's status, and checks that the response is from that member.
     async fn query_status(&self, member: &Member) -> Result<Status, ReachError> {
         let query = async {
-            let (client, _) = capture::reach(member, &self.options).await?;
+            let (client, _) = capture::connect_to_member(member, &self.options).await?;
             let status = client.status().await?;
             Ok::<_, ReachError>((client, status))
         };
-        let response = tokio::time::timeout(PATIENCE, query).await;
+        let response = tokio::time::timeout(ETCD_QUERY_TIMEOUT, query).await;
         let (client, status) = response.unwrap_or(Err(ReachError::Late))?;
 
         if status.member_id == member.id {
@@ -478,7 +484,7 @@ impl Members {
         let members = client.member_list(false).await?;
         match members.iter().find(|listed| listed.id == member) {
             Some(member) => {
-                let (client, options) = capture::reach(member, &self.options).await?;
+                let (client, options) = capture::connect_to_member(member, &self.options).await?;
                 Ok((client, options, None))
             }
             None => Err(ReachError::Removed),
@@ -486,14 +492,16 @@ impl Members {
     }
 }
 
-/// Waits at most [`PATIENCE`] for `request`, so that an unresponsive member is detected quickly.
+/// Waits at most [`ETCD_QUERY_TIMEOUT`] for `request`, so that an unresponsive member is detected
+/// quickly.
 async fn with_timeout<T>(
     client: &Client,
     request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NodeError> {
     let endpoint = client.endpoint().to_owned();
-    let timeout_error = |_| NodeError::Timeout { endpoint, call: "health check", after: PATIENCE };
-    tokio::time::timeout(PATIENCE, request).await.map_err(timeout_error)?
+    let timeout_error =
+        |_| NodeError::Timeout { endpoint, call: "health check", after: ETCD_QUERY_TIMEOUT };
+    tokio::time::timeout(ETCD_QUERY_TIMEOUT, request).await.map_err(timeout_error)?
 }
 
 /// Returns the cluster's active alarms. If there is no leader or the request fails, returns the
@@ -508,8 +516,8 @@ async fn read_alarms(client: &Client, local_status: &Status) -> Vec<Alarm> {
 
 /// Returns the last known members plus the local member, for use when the member list is
 /// unavailable.
-fn fallback_members(last_known: &[MemberSeen], local_status: &Status) -> Vec<Member> {
-    let mut members: Vec<Member> = last_known.iter().map(MemberSeen::member).collect();
+fn fallback_members(last_known: &[ObservedMember], local_status: &Status) -> Vec<Member> {
+    let mut members: Vec<Member> = last_known.iter().map(ObservedMember::member).collect();
     if !members.iter().any(|member| member.id == local_status.member_id) {
         members.push(Member {
             id: local_status.member_id,

@@ -9,7 +9,7 @@
 //! - [`etcd_settings`] validates etcd's settings, and builds its command line.
 //! - [`record`] stores this host's record of its member, on a different disk than the data.
 //! - [`examine`] checks the data directory against that record.
-//! - [`hindrance()`] detects temporary conditions that prevent etcd from running.
+//! - [`find_startup_blocker()`] detects temporary conditions that prevent etcd from running.
 //! - [`join`] decides and applies the next membership change for a rejoining member.
 //! - [`recover`] restores a cluster that has permanently lost its quorum.
 //! - [`survivor`] queries the members of such a cluster that still respond.
@@ -26,7 +26,11 @@ pub mod recover;
 mod startup_blocker;
 pub mod survivor;
 
-pub use etcd_settings::{EtcdSettings, Formation};
+pub use etcd_settings::{EtcdSettings, StartMode};
 pub use examine::{Condition, Examination};
 pub use record::{MemberRecord, NodeFolder, Order};
-pub use startup_blocker::hindrance;
+pub use startup_blocker::find_startup_blocker;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Formation, hindrance};

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Error;
 use crate::recovery::maintenance::{
-    self, MemberSeen, Members, Refusal, RoundEvent, Situation, plan,
+    self, Members, ObservedMember, Refusal, RoundConditions, RoundEvent, plan,
 };
 use crate::support::byte_size::ByteSize;
 use crate::support::stop::StopFlag;
@@ -46,7 +46,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The planner input that selects every member for defragmentation, regardless of its size.
-const EVERY_MEMBER: Situation = Situation { is_mine: true, capturing: false, force: true };
+const EVERY_MEMBER: RoundConditions =
+    RoundConditions { is_mine: true, capturing: false, force: true };
 
 /// The parameters for reclaiming space in a cluster.
 #[derive(Debug, Clone)]
@@ -108,7 +109,7 @@ pub async fn reclaim(
 /// Compacts and defragments every member, and disarms the alarms if that frees enough space.
 async fn run(request: &Request, progress: &(dyn Fn(String) + Sync)) -> Result<Outcome, Error> {
     let client = Client::connect(&request.connect).await?;
-    let members = Members::through(request.connect.clone());
+    let members = Members::new(request.connect.clone());
     let statuses = healthy_members(&members).await?;
     let quota = lowest_quota(request.quota, reported_quotas(&members, &statuses).await);
 
@@ -132,7 +133,7 @@ async fn run(request: &Request, progress: &(dyn Fn(String) + Sync)) -> Result<Ou
 }
 
 /// Returns the status of every member, or an error if the safety checks for a defragmentation fail.
-async fn healthy_members(members: &Members) -> Result<Vec<MemberSeen>, Error> {
+async fn healthy_members(members: &Members) -> Result<Vec<ObservedMember>, Error> {
     let probe = members.probe(&[]).await?;
     plan::order(&probe.members, &probe.alarms, &DefragmentConfig::default(), EVERY_MEMBER)
         .map_err(|refusal| Failure::from_refusal(refusal, &probe.members))?;
@@ -140,7 +141,7 @@ async fn healthy_members(members: &Members) -> Result<Vec<MemberSeen>, Error> {
 }
 
 /// Returns the quotas that the members report in their metrics, skipping members that report none.
-async fn reported_quotas(members: &Members, statuses: &[MemberSeen]) -> Vec<u64> {
+async fn reported_quotas(members: &Members, statuses: &[ObservedMember]) -> Vec<u64> {
     let metrics = join_all(statuses.iter().map(|member| members.metrics(member.id))).await;
     metrics.into_iter().filter_map(|metrics| metrics.ok()?.quota).collect()
 }
@@ -162,7 +163,7 @@ fn has_headroom(size: u64, quota: u64) -> bool {
 /// from its database.
 async fn compact(
     members: &Members,
-    statuses: &[MemberSeen],
+    statuses: &[ObservedMember],
     target: Revision,
     progress: &(dyn Fn(String) + Sync),
 ) -> Result<(), Error> {
@@ -202,7 +203,7 @@ async fn compact_member(client: &Client, target: Revision) -> Result<bool, NodeE
 /// Defragments each member once, with the leader last.
 async fn defragment(
     members: &Members,
-    statuses: &[MemberSeen],
+    statuses: &[ObservedMember],
     progress: &(dyn Fn(String) + Sync),
 ) -> Result<(), Failure> {
     let config = DefragmentConfig { pause: Span::seconds(0), ..DefragmentConfig::default() };
@@ -235,7 +236,7 @@ async fn defragment(
         let Some(refusal) = round.refusal else { return failure.map_or(Ok(()), Err) };
 
         let is_temporary =
-            refusal.passes() || matches!(refusal, Refusal::Leaders(_) | Refusal::Behind(..));
+            refusal.is_transient() || matches!(refusal, Refusal::Leaders(_) | Refusal::Behind(..));
         if !is_temporary || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Err(Failure::from_refusal(refusal, statuses));
         }
@@ -248,7 +249,10 @@ async fn defragment(
 }
 
 /// Returns the size in bytes of the largest database among the members.
-async fn largest_database_size(members: &Members, statuses: &[MemberSeen]) -> Result<u64, Error> {
+async fn largest_database_size(
+    members: &Members,
+    statuses: &[ObservedMember],
+) -> Result<u64, Error> {
     let mut largest = 0;
     for member in statuses {
         largest = largest.max(connect(members, member).await?.status().await?.db_size);
@@ -282,7 +286,7 @@ async fn members_out_of_space(client: &Client) -> Result<Vec<MemberId>, NodeErro
     Ok(alarms.iter().filter(|alarm| alarm.is_no_space()).map(|alarm| alarm.member_id).collect())
 }
 
-async fn connect(members: &Members, member: &MemberSeen) -> Result<Client, Failure> {
+async fn connect(members: &Members, member: &ObservedMember) -> Result<Client, Failure> {
     members.reach(member.id).await.map_err(|error| Failure::Unreachable {
         member: member_name(member.id, std::slice::from_ref(member)),
         cause: error.to_string(),
@@ -290,7 +294,7 @@ async fn connect(members: &Members, member: &MemberSeen) -> Result<Client, Failu
 }
 
 /// Returns the name of a member, or its ID if the name is unknown.
-fn member_name(id: MemberId, statuses: &[MemberSeen]) -> String {
+fn member_name(id: MemberId, statuses: &[ObservedMember]) -> String {
     let member = statuses.iter().find(|member| member.id == id && !member.name.is_empty());
     member.map_or_else(|| id.to_string(), |member| member.name.clone())
 }

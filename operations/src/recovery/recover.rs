@@ -65,9 +65,9 @@ pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubel
 pub use diagnosis::Situation;
 pub use error::RecoverError;
 pub use files::SavedFiles;
-pub use health::FULL;
+pub use health::MIN_FREE_BYTES;
 pub use host_control::Recovery;
-pub use journal::{Done, Journal, Origin, receipt};
+pub use journal::{Journal, Origin, RecoveryPhase, receipt};
 pub use local::{WalReplay, database_in, databases, revision_of};
 pub use request::{Action, JoinOptions, Mode, Request};
 pub(crate) use wait::POD_TIMEOUT;
@@ -77,6 +77,10 @@ use execute::Execution;
 use facts::Facts;
 use plan::{Objection, Plan, RestoreSource, Task};
 use steps::StepRecorder;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Done, FULL};
 
 /// The result of one run of `etcdr recover`.
 #[derive(Debug)]
@@ -113,7 +117,7 @@ pub async fn run_with_diagnosis(
     request: &Request,
     context: &Context<'_>,
 ) -> Result<(Outcome, Situation), Error> {
-    let recovery = Recovery::at(&request.manifests);
+    let recovery = Recovery::new(&request.manifests);
     let facts = Box::pin(probe::probe(request, context, &recovery)).await?;
     let plan = plan::plan(request, &facts)?;
     let situation = plan.situation;
@@ -213,7 +217,7 @@ async fn preview(
         None => instructions::for_plan(request, facts, &plan),
     };
     if plan.objection.is_some() {
-        report.instead = report.instructions.first().map(instead);
+        report.instead = report.instructions.first().map(to_alternative);
     } else if facts.host.is_none() {
         let host_steps = report.instructions.iter().filter(|step| step.host.is_some());
         report.next = host_steps.flat_map(|step| step.commands.clone()).collect();
@@ -230,6 +234,6 @@ async fn preview(
 }
 
 /// Converts an instruction into the alternative that the report recommends instead of the plan.
-fn instead(instruction: &RecoverInstruction) -> Instead {
+fn to_alternative(instruction: &RecoverInstruction) -> Instead {
     Instead { why: instruction.why.clone(), command: instruction.commands.join(" && ") }
 }

@@ -15,14 +15,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use etcdr_repository::catalog::Highest;
+use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{self, Bump, Plan, RestoreOptions, RestoreRequest, Target};
 use etcdr_restore_engine::restore as engine;
-use etcdr_restore_engine::restore::{Remarks, SourceBytes};
-use etcdr_restore_engine::stream::{Checked, Expected, Source};
+use etcdr_restore_engine::restore::{SourceBytes, TargetNotices};
+use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
@@ -33,18 +33,22 @@ use tokio::task::spawn_blocking;
 
 use crate::Clock;
 pub use crate::Error;
-use crate::archive::accounts::older_accounts;
+use crate::archive::accounts::stale_accounts_warning;
 use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
 use crate::backup::capture::v2_store::v2_keys_warning;
 use crate::setup::trust::memory::Memory;
 pub use crate::snapshots::resolve::BuildOptions;
 use crate::snapshots::resolve::{StoredSnapshot, base_warnings};
-use crate::support::stop::{StopFlag, Stoppable};
+use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use file::{open_fetched, open_file, open_file_with};
 pub use replay::open_with_replay;
 pub use revision::low_revision_warning;
 pub use source::{Fallback, Restorable, open, open_source};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Opened, Planned, snapshot_before as before};
 
 mod file;
 mod replay;
@@ -55,8 +59,8 @@ mod source;
 type Chunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
 /// A restore source that has been opened and inspected, and is ready for planning.
-pub struct Opened {
-    source: Source,
+pub struct OpenedSource {
+    source: RestoreSource,
     bytes: SourceBytes<Chunks>,
     /// The highest revision that clients of the old cluster may have seen. The new cluster must
     /// start above it.
@@ -71,7 +75,7 @@ pub struct Opened {
 }
 
 /// A restore that has been planned and is ready to run.
-pub struct Planned {
+pub struct PlannedRestore {
     plan: Plan,
     bytes: SourceBytes<Chunks>,
     temporary_file: Option<OutFile>,
@@ -97,7 +101,7 @@ pub async fn open_snapshot(
     identities: &Identities,
     memory: &Memory,
     now: DateTime<Utc>,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
     Ok(open(&finder, Restorable::Snapshot(name)).await?.0)
 }
@@ -106,7 +110,7 @@ pub async fn open_snapshot(
 async fn open_stored_snapshot(
     finder: &Finder<'_>,
     snapshot: &StoredSnapshot,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let Finder { repository, cluster, identities, now, .. } = *finder;
     let manifest = repository.manifest(cluster, &snapshot.id).await?.manifest;
     let opened = open_image(repository, &manifest, identities).await?;
@@ -129,7 +133,7 @@ async fn open_stored_snapshot(
         later_change.as_ref().map(later_changes_notice),
     ];
     let notices = notices.into_iter().flatten().collect();
-    Ok(Opened { highest_seen, notices, ..opened })
+    Ok(OpenedSource { highest_seen, notices, ..opened })
 }
 
 /// Returns a notice that the change archive has changes that are newer than the snapshot.
@@ -143,7 +147,7 @@ fn later_changes_notice(last_change: &LastChange) -> Notice {
 }
 
 /// Returns a notice if the listing has higher revisions that no usable manifest confirms.
-fn untrusted_revisions_notice(highest: &Highest) -> Option<Notice> {
+fn untrusted_revisions_notice(highest: &HighestRevision) -> Option<Notice> {
     let count = highest.passed_over;
     let qualifier = if highest.cut_short { "at least " } else { "" };
     (count > 0).then(|| {
@@ -160,7 +164,7 @@ fn untrusted_revisions_notice(highest: &Highest) -> Option<Notice> {
 ///
 /// # Errors
 /// Fails if the repository cannot be read.
-pub async fn before(
+pub async fn previous_snapshot(
     repository: &Repository,
     cluster: &ClusterName,
     damaged: &SnapshotId,
@@ -192,24 +196,25 @@ pub async fn open_image(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let image = repository.open_image(&manifest.image, identities).await?;
     let label = manifest.id.to_string();
     let reader = image.random();
-    let expected = Expected {
+    let expected = ExpectedChecksum {
         size: manifest.image.plain_size,
         sha256: manifest.image.plain_sha256,
-        checked: Checked::ByReader,
+        checked: HashVerifier::ByReader,
     };
 
     let source =
-        spawn_blocking(move || Source::inspect(label, reader, Some(expected), false)).await??;
-    Ok(Opened {
+        spawn_blocking(move || RestoreSource::inspect(label, reader, Some(expected), false))
+            .await??;
+    Ok(OpenedSource {
         taken_at: match manifest.kind {
             ImageKind::Full => Some(manifest.started_at),
             ImageKind::Imported => manifest.taken_at,
         },
-        ..Opened::new(source, SourceBytes::Chunks(Box::new(image.chunks())))
+        ..OpenedSource::new(source, SourceBytes::Chunks(Box::new(image.chunks())))
     })
 }
 
@@ -224,7 +229,7 @@ pub async fn open_moment(
     written: &WrittenMoment,
     moment: &FoundMoment,
     now: DateTime<Utc>,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let identities = Identities::none();
     let finder = Finder::new(repository, cluster, &identities, now);
     let warnings = base_warnings(&finder, moment).await?;
@@ -236,25 +241,26 @@ async fn open_written_moment(
     finder: &Finder<'_>,
     written: &WrittenMoment,
     moment: &FoundMoment,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
     let base = repository.manifest(cluster, &moment.base).await?.manifest;
-    let accounts_notice =
-        older_accounts(moment, written)?.map(|text| NoticeKind::RestoreOlderAuth.with(text));
+    let accounts_notice = stale_accounts_warning(moment, written)?
+        .map(|text| NoticeKind::RestoreOlderAuth.with(text));
 
     let label = format!("@r{}", moment.revision);
     let path = written.path();
-    let expected = Expected {
+    let expected = ExpectedChecksum {
         size: written.size,
-        sha256: written.content,
-        checked: Checked::ByWriter(written.history),
+        sha256: written.fingerprint,
+        checked: HashVerifier::ByWriter(written.history),
     };
     let bytes = SourceBytes::File(path.clone());
-    let inspect = move || Source::inspect(label, LocalFile::open(&path)?, Some(expected), false);
+    let inspect =
+        move || RestoreSource::inspect(label, LocalFile::open(&path)?, Some(expected), false);
 
-    Ok(Opened {
+    Ok(OpenedSource {
         // Clients may have seen any revision in the change archive.
         highest_seen: highest.revision.max(Some(moment.newest)),
         notices: [accounts_notice, untrusted_revisions_notice(&highest), v2_keys_warning(&base)]
@@ -262,7 +268,7 @@ async fn open_written_moment(
             .flatten()
             .collect(),
         taken_at: moment.at,
-        ..Opened::new(spawn_blocking(inspect).await??, bytes)
+        ..OpenedSource::new(spawn_blocking(inspect).await??, bytes)
     })
 }
 
@@ -275,8 +281,8 @@ pub fn highest_replaced(targets: &[Target]) -> Option<Revision> {
     targets.iter().filter_map(existing_member).map(|member| member.revision).max()
 }
 
-impl Opened {
-    const fn new(source: Source, bytes: SourceBytes<Chunks>) -> Self {
+impl OpenedSource {
+    const fn new(source: RestoreSource, bytes: SourceBytes<Chunks>) -> Self {
         Self {
             source,
             bytes,
@@ -290,7 +296,7 @@ impl Opened {
 
     /// Returns the metadata of the source that is needed for planning.
     #[must_use]
-    pub const fn source(&self) -> &Source {
+    pub const fn source(&self) -> &RestoreSource {
         &self.source
     }
 
@@ -339,7 +345,7 @@ impl Opened {
     ///
     /// # Errors
     /// Returns [`Error::Engine`] if the options contradict each other or do not suit the source.
-    pub fn plan(self, mut options: RestoreOptions) -> Result<Planned, Error> {
+    pub fn plan(self, mut options: RestoreOptions) -> Result<PlannedRestore, Error> {
         let Self { source, bytes, highest_seen, taken_at, mut notices, salvage, temporary_file } =
             self;
 
@@ -366,11 +372,11 @@ impl Opened {
         // These notices come first, because they show whether this is the intended snapshot.
         plan.report.prepend_notices(notices);
         plan.report.salvage = salvage;
-        Ok(Planned { plan, bytes, temporary_file })
+        Ok(PlannedRestore { plan, bytes, temporary_file })
     }
 }
 
-impl Planned {
+impl PlannedRestore {
     /// Returns the description of the planned restore.
     #[must_use]
     pub const fn report(&self) -> &RestorePlan {
@@ -387,16 +393,16 @@ impl Planned {
     /// the result since.
     #[must_use]
     pub fn is_carried_out(&self) -> bool {
-        engine::is_carried_out(&self.plan)
+        engine::is_already_restored(&self.plan)
     }
 
     /// Checks that the targets are available and have enough disk space, without changing anything.
     /// Returns the warnings and notes about the targets.
     ///
     /// # Errors
-    /// Returns [`Error::Engine`] for a target that [`Planned::carry_out`] would reject before
-    /// reading the source.
-    pub fn preflight(&self) -> Result<Remarks, Error> {
+    /// Returns [`Error::Engine`] for a target that [`PlannedRestore::carry_out`] would reject
+    /// before reading the source.
+    pub fn preflight(&self) -> Result<TargetNotices, Error> {
         Ok(engine::preflight(&self.plan)?)
     }
 
@@ -417,7 +423,7 @@ impl Planned {
             SourceBytes::Chunks(chunks) => SourceBytes::Chunks(stop.guard(chunks)),
             SourceBytes::File(path) => SourceBytes::File(path),
         };
-        let progress = Stoppable { progress, stop: stop.clone() };
+        let progress = StoppableProgress { progress, stop: stop.clone() };
 
         let work = move || {
             // Keep the temporary file until the restore has finished.

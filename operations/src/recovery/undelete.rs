@@ -31,7 +31,7 @@ mod undo;
 mod write;
 
 pub use identity::SourceIdentity;
-pub use plan::{Lost, Options, Plan};
+pub use plan::{Options, PendingWrite, Plan};
 pub use point::{ChosenPoint, choose_point};
 pub use receipt::{UndoTools, group_by_kind};
 pub use request::{Rejection, Request};
@@ -41,6 +41,10 @@ pub use source::read;
 pub use source::read_objects;
 pub use undo::{UndoOptions, undo};
 pub use write::Outcome;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Lost;
 
 /// The maximum number of concurrent requests to etcd.
 const MAX_CONCURRENT_REQUESTS: usize = 32;

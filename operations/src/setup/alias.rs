@@ -17,7 +17,11 @@ use etcdr_schemas::units::Span;
 use tokio::time::sleep;
 
 use crate::setup::settings::{Error, Settings};
-use crate::setup::write_condition::{self, By};
+use crate::setup::write_condition::{self, ProbeWriter};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::before;
 
 /// The relationship between the storage locations of two repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +56,7 @@ const MAX_ANCESTORS: usize = 16;
 /// [`Error::MaybeOneRepository`] if that cannot be ruled out.
 pub async fn open_distinct(
     settings: &Settings,
-    writer: By<'_>,
+    writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
 ) -> Result<Repository, Error> {
     let repository = settings.open().await?;
@@ -84,11 +88,11 @@ pub async fn open_distinct(
 pub async fn open_target(
     settings: &Settings,
     name: &str,
-    writer: By<'_>,
+    writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
 ) -> Result<Repository, Error> {
     let repository = settings.at(name)?.open().await?.with_signer(settings.signing_key()?);
-    for other in before(settings, name) {
+    for other in preceding_repositories(settings, name) {
         if relation(settings, &repository, other, writer, now).await == Relation::Same {
             return Err(Error::OneRepository { name: name.to_owned(), other: other.to_owned() });
         }
@@ -98,9 +102,12 @@ pub async fn open_target(
 
 /// Returns the names of the selected repository and of the secondary repositories that precede
 /// `name` in the configuration.
-pub fn before<'a>(settings: &'a Settings, name: &'a str) -> impl Iterator<Item = &'a str> {
+pub fn preceding_repositories<'a>(
+    settings: &'a Settings,
+    name: &'a str,
+) -> impl Iterator<Item = &'a str> {
     let secondaries = settings.config.copies().map(|secondary| secondary.name.as_str());
-    once(settings.config.repository.called())
+    once(settings.config.repository.display_name())
         .chain(secondaries.take_while(move |other| *other != name))
 }
 
@@ -109,7 +116,7 @@ pub async fn relation(
     settings: &Settings,
     repository: &Repository,
     other: &str,
-    writer: By<'_>,
+    writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
 ) -> Relation {
     let mut other_settings = match settings.at(other) {
@@ -134,7 +141,7 @@ pub async fn compare(
     repository: &Repository,
     other: &Repository,
     cluster: &ClusterName,
-    writer: By<'_>,
+    writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
 ) -> Relation {
     if repository.info().repository_id != other.info().repository_id {
@@ -155,15 +162,15 @@ async fn is_write_visible(
     repository: &Repository,
     other: &Repository,
     cluster: &ClusterName,
-    writer: By<'_>,
+    writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
 ) -> Result<bool, RepositoryError> {
     // The suffix avoids a collision with this agent's conditional write test.
     let instance = format!("{}-alias", writer.instance);
-    let slot = write_condition::slot(cluster, &instance, now);
+    let slot = write_condition::probe_slot(cluster, &instance, now);
     let newest = repository.newest_claim(&slot).await?;
     let mut number = newest.map_or(0, |claim| claim.number + 1);
-    let record = write_condition::record(&instance, writer.agent, now);
+    let record = write_condition::probe_record(&instance, writer.agent, now);
 
     // Create a new lock rather than reuse one, because another task of this process deletes its
     // own.

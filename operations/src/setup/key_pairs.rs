@@ -9,6 +9,10 @@ use etcdr_schemas::{
 
 use crate::setup::settings::Settings;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{saves, signing};
+
 /// A mismatch or other problem with a pair of configured keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFault {
@@ -60,14 +64,14 @@ pub enum KeyPair {
 /// problem, because an agent only needs to save.
 pub async fn faults(settings: &Settings, recipients: Option<&Recipients>) -> Vec<KeyFault> {
     let encryption_fault = check_decryption_keys(settings, recipients).await;
-    signing(settings).into_iter().chain(encryption_fault).collect()
+    check_signing_keys(settings).into_iter().chain(encryption_fault).collect()
 }
 
 /// Returns `true` if the configuration appears to be used for saving snapshots, because it
 /// customizes etcd, schedules, the agent, snapshots or the change archive. A configuration that
 /// only restores needs no signing key.
 #[must_use]
-pub fn saves(config: &Config) -> bool {
+pub fn is_used_for_saving(config: &Config) -> bool {
     let default = Config::default();
     config.etcd != default.etcd
         || config.schedules != default.schedules
@@ -77,7 +81,7 @@ pub fn saves(config: &Config) -> bool {
 }
 
 /// Checks that the signing key matches the public key, and returns the problem if it does not.
-pub fn signing(settings: &Settings) -> Option<KeyFault> {
+pub fn check_signing_keys(settings: &Settings) -> Option<KeyFault> {
     let fault = |text, advice| Some(KeyFault::new(KeyPair::Signing, text, advice));
     let (signer, public_key) = match (settings.signing_key(), settings.public_key()) {
         (Ok(signer), Ok(public_key)) => (signer, public_key?),

@@ -16,7 +16,7 @@ use etcdr_repository::{
 };
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::Sha256Digest;
-use etcdr_schemas::config::{Config, FILES, PRIMARY, Problem, ScheduleConfig};
+use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 
 pub use crate::Error;
@@ -26,7 +26,11 @@ mod credentials;
 pub(crate) mod secondaries;
 
 pub use secondaries::Unreachable;
-pub(crate) use secondaries::each_further;
+pub(crate) use secondaries::query_secondaries_in_background;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::TypedOnly;
 
 /// The maximum size of a file that contains a password, credentials or a URL.
 const MAX_SECRET_FILE_BYTES: u64 = 64 << 10;
@@ -43,7 +47,7 @@ pub struct Settings {
     /// The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables.
     pub variables: BTreeMap<String, String>,
     /// The command-line options that have no equivalent in the configuration file.
-    pub typed: TypedOnly,
+    pub typed: CommandLineOptions,
     /// The observer that is notified while requests wait for the storage backend.
     pub watch: StoreWatch,
     /// The user's directory for local state, if any. `agent.state_dir` takes precedence.
@@ -64,7 +68,7 @@ impl fmt::Debug for Settings {
 
 /// Command-line options that have no equivalent in the configuration file.
 #[derive(Clone, Default)]
-pub struct TypedOnly {
+pub struct CommandLineOptions {
     /// The endpoints to use instead of the configured endpoint.
     pub endpoints: Vec<String>,
     /// The password of the etcd user.
@@ -144,7 +148,9 @@ impl Settings {
         let local_member = self.own_member()?;
         Ok(match self.typed.endpoints.as_slice() {
             [] => vec![local_member],
-            endpoints => endpoints.iter().map(|endpoint| local_member.at(endpoint)).collect(),
+            endpoints => {
+                endpoints.iter().map(|endpoint| local_member.with_endpoint(endpoint)).collect()
+            }
         })
     }
 
@@ -243,11 +249,11 @@ impl Settings {
         let url = if self.config.repository.has_files() {
             // External snapshots have no repository ID to distinguish two directories with the same
             // relative path.
-            format!("{FILES}{}", self.store_location()?.absolute())
+            format!("{EXTERNAL_URL_PREFIX}{}", self.store_location()?.absolute())
         } else {
             self.location()?.to_string()
         };
-        Ok(Some(StateFolder::of(&dir, &url, &endpoints.collect())))
+        Ok(Some(StateFolder::new(&dir, &url, &endpoints.collect())))
     }
 
     /// Returns the location of the repository.
@@ -280,7 +286,7 @@ impl Settings {
     /// Fails if `repository` is neither a configured name nor a valid URL.
     pub fn at(&self, repository: &str) -> Result<Self, Error> {
         let current = &self.config.repository;
-        if repository == current.url || repository == current.called() {
+        if repository == current.url || repository == current.display_name() {
             return Ok(self.clone());
         }
 
@@ -293,7 +299,7 @@ impl Settings {
 
         if !repository.contains([':', '/']) {
             let names = self.config.repositories.iter().map(|secondary| secondary.name.as_str());
-            let names: Vec<_> = names.chain([current.called()]).collect();
+            let names: Vec<_> = names.chain([current.display_name()]).collect();
             let reason = format!(
                 "no repository with this name is configured; configured names: {}",
                 names.join(", ")
@@ -305,7 +311,7 @@ impl Settings {
         let primary = self.config.with_repository(PRIMARY);
         let mut config = primary.unwrap_or_else(|| self.config.clone());
         store_location(repository)?;
-        config.repositories.insert(0, config.worked_on());
+        config.repositories.insert(0, config.active_repository());
         config.repository.url = repository.to_owned();
         config.repository.name = repository.to_owned();
         Ok(with_config(config))
@@ -320,7 +326,8 @@ impl Settings {
         let result = Repository::open(&self.location()?, &self.store_options()?).await;
         let config = &self.config.repository;
         let secondary_name = config.is_copy().then_some(config.name.as_str());
-        let mut repository = result.map_err(|error| Error::of_opening(error, secondary_name))?;
+        let mut repository =
+            result.map_err(|error| Error::from_open_error(error, secondary_name))?;
 
         // An unreadable pin is ignored here, because `trust` reports it.
         if let Some(pin) = self.state()?.and_then(|state| state.pin().ok().flatten()) {
@@ -453,7 +460,7 @@ impl Settings {
 
 /// Parses a repository URL, ignoring the `files+` prefix that marks external snapshots.
 fn store_location(url: &str) -> Result<Location, Error> {
-    Ok(url.strip_prefix(FILES).unwrap_or(url).parse()?)
+    Ok(url.strip_prefix(EXTERNAL_URL_PREFIX).unwrap_or(url).parse()?)
 }
 
 /// Reads the first line of a secret file, without a byte order mark or trailing whitespace.
@@ -526,7 +533,7 @@ impl Settings {
     fn reports_directory(&self) -> Result<PathBuf, Error> {
         let state =
             self.state()?.ok_or_else(|| no_reports_directory("set agent.state_dir or HOME"))?;
-        Ok(state.file("reports"))
+        Ok(state.path_of("reports"))
     }
 
     /// Returns the `etcdr.json` contents for a local report repository, with an ID derived from the

@@ -20,6 +20,10 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Seen;
+
 /// The maximum size of a state file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -104,7 +108,7 @@ impl SeenChanges {
     /// Returns the timeline ID and the base snapshot. Both are needed to identify a timeline,
     /// because the ID of a deleted timeline can be reused.
     #[must_use]
-    pub const fn line(&self) -> (HistoryId, SnapshotId) {
+    pub const fn timeline_key(&self) -> (HistoryId, SnapshotId) {
         (self.history, self.base)
     }
 }
@@ -120,7 +124,7 @@ pub struct HeldSnapshot {
 
 /// The snapshots and holds that this host has seen in a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct SeenSnapshots {
     /// The latest snapshot for each combination of cluster name and etcd cluster ID.
     pub newest: Vec<SeenSnapshot>,
     /// The snapshots that had a hold when this host last pruned the repository.
@@ -128,7 +132,7 @@ pub struct Seen {
     pub held: BTreeSet<HeldSnapshot>,
 }
 
-impl Seen {
+impl SeenSnapshots {
     /// Records `snapshot` as the latest of its etcd cluster. Returns `false` if the same or a newer
     /// snapshot is already recorded.
     pub fn note(&mut self, snapshot: SeenSnapshot) -> bool {
@@ -156,7 +160,10 @@ impl Seen {
     }
 
     /// Returns the recorded snapshots with the given cluster name.
-    pub fn of<'a>(&'a self, cluster: &'a ClusterName) -> impl Iterator<Item = &'a SeenSnapshot> {
+    pub fn for_cluster<'a>(
+        &'a self,
+        cluster: &'a ClusterName,
+    ) -> impl Iterator<Item = &'a SeenSnapshot> {
         self.newest.iter().filter(move |snapshot| snapshot.cluster == *cluster)
     }
 }
@@ -169,7 +176,7 @@ impl StateFolder {
     /// Returns the state directory, under `dir`, for the repository at `url`. `endpoints` contains
     /// the endpoint variables, which distinguish storage backends that have the same URL.
     #[must_use]
-    pub fn of(dir: &Path, url: &str, endpoints: &BTreeMap<&str, &str>) -> Self {
+    pub fn new(dir: &Path, url: &str, endpoints: &BTreeMap<&str, &str>) -> Self {
         let mut identifier = url.to_owned();
         for (variable, value) in endpoints {
             identifier.push_str(&format!("\n{variable}={value}"));
@@ -180,7 +187,7 @@ impl StateFolder {
     }
 
     /// Returns the path of a file or subdirectory in this directory.
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn path_of(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
@@ -195,7 +202,7 @@ impl StateFolder {
     /// # Errors
     /// Fails if the file exists but cannot be read or parsed.
     pub fn pin(&self) -> io::Result<Option<Pin>> {
-        read(&self.pin_file())
+        read_json(&self.pin_file())
     }
 
     /// Replaces the pinned recipients.
@@ -203,7 +210,7 @@ impl StateFolder {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write_pin(&self, pin: &Pin) -> io::Result<()> {
-        write(&self.pin_file(), pin)
+        write_json(&self.pin_file(), pin)
     }
 
     /// Returns the directory in which a cluster's changes are buffered until they can be uploaded.
@@ -221,8 +228,8 @@ impl StateFolder {
     ///
     /// # Errors
     /// Fails if the file exists but cannot be read or parsed.
-    pub fn seen(&self) -> io::Result<Seen> {
-        Ok(read(&self.seen_file())?.unwrap_or_default())
+    pub fn seen(&self) -> io::Result<SeenSnapshots> {
+        Ok(read_json(&self.seen_file())?.unwrap_or_default())
     }
 
     fn changes_file(&self) -> PathBuf {
@@ -234,7 +241,7 @@ impl StateFolder {
     /// # Errors
     /// Fails if the file exists but cannot be read or parsed.
     pub fn changes(&self) -> io::Result<Vec<SeenChanges>> {
-        Ok(read(&self.changes_file())?.unwrap_or_default())
+        Ok(read_json(&self.changes_file())?.unwrap_or_default())
     }
 
     /// Replaces the record of archived changes.
@@ -244,7 +251,7 @@ impl StateFolder {
     pub fn write_changes(&self, mut timelines: Vec<SeenChanges>) -> io::Result<()> {
         timelines.sort_by_key(|timeline| std::cmp::Reverse(timeline.at));
         timelines.truncate(MAX_LINEAGES);
-        write(&self.changes_file(), &timelines)
+        write_json(&self.changes_file(), &timelines)
     }
 
     /// Applies `update` to the record of snapshots, and writes the record if `update` returns
@@ -255,20 +262,23 @@ impl StateFolder {
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
-    pub fn change_seen(&self, update: impl FnOnce(&mut Seen) -> bool) -> io::Result<()> {
+    pub fn change_seen(&self, update: impl FnOnce(&mut SeenSnapshots) -> bool) -> io::Result<()> {
         let mut seen = self.seen()?;
-        if update(&mut seen) { write(&self.seen_file(), &seen) } else { Ok(()) }
+        if update(&mut seen) { write_json(&self.seen_file(), &seen) } else { Ok(()) }
     }
 }
 
 /// Reads and parses a small JSON file. Returns `None` if the file does not exist.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    read_up_to(path, MAX_FILE_BYTES)
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    read_json_with_limit(path, MAX_FILE_BYTES)
 }
 
 /// Reads and parses a JSON file of at most `limit` bytes. Returns `None` if the file does not
 /// exist.
-pub(crate) fn read_up_to<T: DeserializeOwned>(path: &Path, limit: u64) -> io::Result<Option<T>> {
+pub(crate) fn read_json_with_limit<T: DeserializeOwned>(
+    path: &Path,
+    limit: u64,
+) -> io::Result<Option<T>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
@@ -280,7 +290,7 @@ pub(crate) fn read_up_to<T: DeserializeOwned>(path: &Path, limit: u64) -> io::Re
 }
 
 /// Atomically writes `value` to a JSON file, replacing any existing file.
-pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut json = serde_json::to_vec_pretty(value)?;
     json.push(b'\n');
     outfile::replace(path, &json).map_err(io::Error::other)
@@ -318,7 +328,7 @@ mod tests {
     fn pin_is_replaced_atomically_private_and_per_repository() {
         let dir = tempfile::tempdir().unwrap();
         let no_endpoints = BTreeMap::new();
-        let folder_for = |url| StateFolder::of(dir.path(), url, &no_endpoints);
+        let folder_for = |url| StateFolder::new(dir.path(), url, &no_endpoints);
         let first = folder_for("s3://a");
         let second = folder_for("s3://b");
 
@@ -329,7 +339,7 @@ mod tests {
         assert_eq!(second.pin().unwrap(), None);
 
         let other_endpoint = BTreeMap::from([("AWS_ENDPOINT", "https://other")]);
-        assert_eq!(StateFolder::of(dir.path(), "s3://a", &other_endpoint).pin().unwrap(), None);
+        assert_eq!(StateFolder::new(dir.path(), "s3://a", &other_endpoint).pin().unwrap(), None);
 
         let file = first.pin_file();
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -343,7 +353,7 @@ mod tests {
 
     #[test]
     fn only_a_newer_snapshot_replaces_the_recorded_one() {
-        let mut seen = Seen::default();
+        let mut seen = SeenSnapshots::default();
         assert!(
             seen.note(seen_snapshot(1, 10))
                 && seen.note(seen_snapshot(2, 5))

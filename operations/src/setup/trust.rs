@@ -17,7 +17,7 @@ use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Subcommand, SuggestedCo
 use crate::Error;
 use crate::setup::settings::Settings;
 use crate::setup::state::{Pin, StateFolder};
-use recipients::{Anchor, Change, Decision, Kept, Listed};
+use recipients::{Anchor, Change, Decision, ListedRecipients, PinState};
 
 mod endorsement;
 mod first_use;
@@ -30,9 +30,13 @@ pub use endorsement::{check_before_signing, record_former_id};
 #[doc(hidden)]
 pub use memory as newest;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Chosen, Weighed, look, weigh};
+
 /// The recipients chosen for new snapshots, with any notices about the choice.
 #[derive(Debug, Clone)]
-pub struct Chosen {
+pub struct RecipientChoice {
     /// The recipients, or `None` if snapshots are not encrypted.
     pub recipients: Option<Recipients>,
     /// The reason why these recipients are trusted.
@@ -48,7 +52,7 @@ pub struct Chosen {
     pub notices: Vec<Notice>,
 }
 
-etcdr_schemas::has_notices!(Chosen { warning: Warning, note: Note });
+etcdr_schemas::has_notices!(RecipientChoice { warning: Warning, note: Note });
 
 /// Chooses the recipients for new snapshots, and records them in the local state.
 ///
@@ -59,8 +63,8 @@ pub async fn recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
-) -> Result<Chosen, Error> {
-    let assessment = weigh(settings, repository, now).await?;
+) -> Result<RecipientChoice, Error> {
+    let assessment = assess_recipients(settings, repository, now).await?;
     let write_result = assessment.write_pin();
     assessment.into_choice(Some(write_result))
 }
@@ -91,22 +95,22 @@ pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error
 ///
 /// # Errors
 /// Returns the same errors as [`recipients`].
-pub async fn look(
+pub async fn preview_recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
-) -> Result<Chosen, Error> {
-    weigh(settings, repository, now).await?.into_choice(None)
+) -> Result<RecipientChoice, Error> {
+    assess_recipients(settings, repository, now).await?.into_choice(None)
 }
 
 /// The evidence about a repository's recipients, and the decision based on it.
-pub struct Weighed {
+pub struct RecipientAssessment {
     /// The repository ID and the recipients in `etcdr.json`.
-    pub listed: Listed,
+    pub listed: ListedRecipients,
     /// The result of verifying the signature of `etcdr.json`.
     pub signature: InfoSignature,
     /// This host's local state for the repository.
-    pub kept: Kept,
+    pub kept: PinState,
     /// The decision on which recipients to use.
     pub decision: Decision,
     /// A warning that the recipient list looks suspicious. Only set if this host has no record of
@@ -122,11 +126,11 @@ pub struct Weighed {
 ///
 /// # Errors
 /// Returns the same errors as [`recipients`].
-pub async fn weigh(
+pub async fn assess_recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
-) -> Result<Weighed, Error> {
+) -> Result<RecipientAssessment, Error> {
     let configured = settings.recipients()?;
     let listed = listed_recipients(repository);
     let signature = match &configured {
@@ -137,11 +141,11 @@ pub async fn weigh(
 
     let folder = settings.state()?;
     let kept = match &folder {
-        None => Kept::Nowhere,
+        None => PinState::Nowhere,
         Some(folder) => match folder.pin() {
-            Ok(None) => Kept::Nothing,
-            Ok(Some(pin)) => Kept::Pin(pin),
-            Err(error) => Kept::Unreadable(format!("{}: {error}", folder.pin_file().display())),
+            Ok(None) => PinState::Nothing,
+            Ok(Some(pin)) => PinState::Pin(pin),
+            Err(error) => PinState::Unreadable(format!("{}: {error}", folder.pin_file().display())),
         },
     };
 
@@ -153,14 +157,22 @@ pub async fn weigh(
 
     let first_use_warning = match decision.anchor {
         Anchor::Configuration | Anchor::Pin => None,
-        _ if matches!(kept, Kept::Pin(_)) => None,
+        _ if matches!(kept, PinState::Pin(_)) => None,
         Anchor::Signature | Anchor::FirstUse | Anchor::Nothing => {
             let cluster = &settings.config.cluster;
             first_use::check_recipients(repository, cluster, &listed, &signature, now).await?
         }
     };
 
-    Ok(Weighed { listed, signature, kept, decision, first_use_warning, folder, configured })
+    Ok(RecipientAssessment {
+        listed,
+        signature,
+        kept,
+        decision,
+        first_use_warning,
+        folder,
+        configured,
+    })
 }
 
 /// Verifies the signature of `etcdr.json`.
@@ -210,23 +222,24 @@ impl TrustedRecipients {
     /// # Errors
     /// Returns the same errors as [`recipients`], except that an untrusted list is reported in the
     /// `distrust` field.
-    pub async fn of(
+    pub async fn load(
         settings: &Settings,
         repository: &Repository,
         now: DateTime<Utc>,
     ) -> Result<Self, Error> {
-        let Weighed { kept, decision, .. } = match weigh(settings, repository, now).await {
-            Err(Error::Repository(etcdr_repository::Error::UntrustedRecipients { reason })) => {
-                return Ok(Self { distrust: Some(reason), ..Self::default() });
-            }
-            other => other?,
-        };
+        let RecipientAssessment { kept, decision, .. } =
+            match assess_recipients(settings, repository, now).await {
+                Err(Error::Repository(etcdr_repository::Error::UntrustedRecipients { reason })) => {
+                    return Ok(Self { distrust: Some(reason), ..Self::default() });
+                }
+                other => other?,
+            };
         if matches!(decision.anchor, Anchor::FirstUse | Anchor::Nothing) {
             return Ok(Self::default());
         }
 
         let mut lists = vec![decision.recipients];
-        if let Kept::Pin(pin) = kept {
+        if let PinState::Pin(pin) = kept {
             lists.extend(std::iter::once(pin.recipients).filter(|list| !list.is_empty()));
             lists.extend(pin.earlier);
         }
@@ -235,20 +248,20 @@ impl TrustedRecipients {
 }
 
 /// Returns the repository ID and the recipients in `etcdr.json`.
-fn listed_recipients(repository: &Repository) -> Listed {
+fn listed_recipients(repository: &Repository) -> ListedRecipients {
     let info = repository.info();
     // Normalize the recipients, which users may write with or without a comment.
     let parsed = Recipients::parse(&info.recipients).ok();
     let recipients = parsed.map_or_else(|| info.recipients.clone(), |list| list.texts().to_vec());
 
-    Listed {
+    ListedRecipients {
         url: repository.location().to_string(),
         repository_id: info.repository_id.clone(),
         recipients,
     }
 }
 
-impl Weighed {
+impl RecipientAssessment {
     /// Writes the decision's pin to the local state, if there is a new pin and a state directory.
     fn write_pin(&self) -> io::Result<()> {
         let (Some(folder), Some(pin)) = (&self.folder, &self.decision.pin) else { return Ok(()) };
@@ -257,7 +270,7 @@ impl Weighed {
 
     /// Converts the decision to recipients and notices. `write_result` is the result of
     /// [`Self::write_pin`], or `None` if no write was attempted.
-    fn into_choice(self, write_result: Option<io::Result<()>>) -> Result<Chosen, Error> {
+    fn into_choice(self, write_result: Option<io::Result<()>>) -> Result<RecipientChoice, Error> {
         let Self { listed, decision, configured, .. } = &self;
         let is_unencrypted =
             decision.recipients == listed.recipients && listed.recipients.is_empty();
@@ -271,7 +284,7 @@ impl Weighed {
         let warning = decision.change.as_ref().map(|change| self.change_warning(change));
         let warning = warning.or_else(|| self.first_use_warning.clone());
 
-        let choice = Chosen {
+        let choice = RecipientChoice {
             recipients,
             anchor: decision.anchor,
             change: decision.change.clone(),
@@ -288,7 +301,7 @@ impl Weighed {
             [] => "New snapshots remain unencrypted, as recorded on this host".to_owned(),
             list => format!("New snapshots are still encrypted only to {}", list.join(", ")),
         };
-        let advice = if change.is_of_content() {
+        let advice = if change.is_content_change() {
             message![
                 "If you made this change, accept it on this host with ",
                 accept_command(&self.listed, change),
@@ -328,19 +341,19 @@ impl Weighed {
                  will not detect changes to etcdr.json; set repository.recipients to pin the \
                  recipients instead"
             ))),
-            (Kept::Unreadable(reason), ..) => Some(NoticeKind::StateUnreadable.with(format!(
+            (PinState::Unreadable(reason), ..) => Some(NoticeKind::StateUnreadable.with(format!(
                 "cannot read the local state for this repository ({reason}), so this host will not \
                  detect changes to etcdr.json. Delete that file to reset the local state, or set \
                  repository.recipients"
             ))),
-            (Kept::Nowhere, Anchor::Nothing, _) if !is_unencrypted => {
+            (PinState::Nowhere, Anchor::Nothing, _) if !is_unencrypted => {
                 Some(NoticeKind::StateNoDirectory.with(
                     "the recipients come only from the repository's etcdr.json, and this host \
                      cannot detect changes to that file because it has no state directory. Set \
                      repository.recipients or agent.state_dir",
                 ))
             }
-            (Kept::Nothing, Anchor::FirstUse, Some(Ok(()))) if !is_unencrypted => {
+            (PinState::Nothing, Anchor::FirstUse, Some(Ok(()))) if !is_unencrypted => {
                 let recipients = self.decision.recipients.join(", ");
                 Some(NoticeKind::RepositoryFirstUse.with(format!(
                     "first use of this repository on this host: snapshots will be encrypted to \
@@ -354,7 +367,7 @@ impl Weighed {
 
 /// Builds the command that accepts the current contents of `etcdr.json`, naming each value
 /// explicitly.
-fn accept_command(listed: &Listed, change: &Change) -> SuggestedCommand {
+fn accept_command(listed: &ListedRecipients, change: &Change) -> SuggestedCommand {
     let mut command = Subcommand::RepositoryAccept.command();
     if listed.recipients.is_empty() {
         command = command.args(["--no-encryption"]);
@@ -381,7 +394,7 @@ pub fn pin_new(
     now: DateTime<Utc>,
 ) -> Result<(), Error> {
     let Some(folder) = settings.state()? else { return Ok(()) };
-    let Listed { url, repository_id, recipients } = listed_recipients(repository);
+    let ListedRecipients { url, repository_id, recipients } = listed_recipients(repository);
     let signed_at = is_signed.then_some(now);
     let pin =
         Pin { url, repository_id, recipients, pinned_at: now, signed_at, earlier: Vec::new() };
@@ -464,7 +477,7 @@ pub async fn accept(
         InfoSignature::Good { signed_at } => Some(signed_at),
         InfoSignature::Absent | InfoSignature::Bad { .. } => None,
     };
-    let Listed { url, repository_id, recipients } = listed;
+    let ListedRecipients { url, repository_id, recipients } = listed;
     let new_pin =
         Pin { url, repository_id, recipients, pinned_at: now, signed_at, earlier: Vec::new() };
     let pin =

@@ -8,13 +8,17 @@ use etcdr_repository::{Claim, Error, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{By, Probed};
+
 /// The schedule name under which test locks are written. It is not a valid name for a user's
 /// schedule.
 const PROBE_SCHEDULE: &str = "_check";
 
 /// The identity of the process that writes a test lock.
 #[derive(Debug, Clone, Copy)]
-pub struct By<'a> {
+pub struct ProbeWriter<'a> {
     /// The random ID of this process.
     pub instance: &'a str,
     /// The agent name to record in the lock.
@@ -23,7 +27,7 @@ pub struct By<'a> {
 
 /// The result of a conditional write test.
 #[derive(Debug)]
-pub struct Probed {
+pub struct ProbeResult {
     /// Whether the condition was enforced: the second write of the same object was rejected.
     pub kept: bool,
     /// The time at which the test object was written, according to the storage backend's clock.
@@ -40,26 +44,27 @@ pub struct Probed {
 pub async fn probe(
     repository: &Repository,
     cluster: &ClusterName,
-    writer: By<'_>,
+    writer: ProbeWriter<'_>,
     now: DateTime<Utc>,
-) -> Result<Probed, Error> {
-    let slot = slot(cluster, writer.instance, now);
+) -> Result<ProbeResult, Error> {
+    let slot = probe_slot(cluster, writer.instance, now);
     let newest = repository.newest_claim(&slot).await;
     let number = newest.ok().flatten().map_or(0, |claim| claim.number + 1);
 
-    let lock_record = |instance: &str| record(instance, writer.agent, now);
+    let lock_record = |instance: &str| probe_record(instance, writer.agent, now);
     let first_succeeded =
         repository.write_claim(&slot, number, &lock_record(writer.instance)).await?;
     // Skip etcdr's own existence check, so that only the storage backend is tested.
-    let second_write = repository.write_claim_blindly(&slot, number, &lock_record("another")).await;
+    let second_write =
+        repository.write_claim_without_precheck(&slot, number, &lock_record("another")).await;
 
     // A backend that rejects the condition as unsupported fails the test, but that is not an error.
     let fault = second_write.as_ref().err().and_then(Error::store_fault);
-    let is_unsupported = fault.is_some_and(StoreFault::lacks_condition);
+    let is_unsupported = fault.is_some_and(StoreFault::lacks_conditional_writes);
     let second_succeeded = if is_unsupported { false } else { second_write? };
 
     let stored = repository.newest_claim(&slot).await?;
-    Ok(Probed {
+    Ok(ProbeResult {
         kept: !is_unsupported
             && is_condition_enforced(
                 first_succeeded,
@@ -73,7 +78,7 @@ pub async fn probe(
 }
 
 /// Returns the lock slot in which the process `instance` writes its test locks.
-pub(crate) fn slot(cluster: &ClusterName, instance: &str, now: DateTime<Utc>) -> Slot {
+pub(crate) fn probe_slot(cluster: &ClusterName, instance: &str, now: DateTime<Utc>) -> Slot {
     Slot {
         lineage: Lineage { name: cluster.clone(), cluster_id: None },
         schedule: PROBE_SCHEDULE.to_owned(),
@@ -82,7 +87,7 @@ pub(crate) fn slot(cluster: &ClusterName, instance: &str, now: DateTime<Utc>) ->
 }
 
 /// Returns the contents of a test lock: a completed run without any snapshots.
-pub(crate) fn record(instance: &str, agent: &str, now: DateTime<Utc>) -> ClaimRecord {
+pub(crate) fn probe_record(instance: &str, agent: &str, now: DateTime<Utc>) -> ClaimRecord {
     ClaimRecord {
         instance: instance.to_owned(),
         agent: agent.to_owned(),

@@ -15,7 +15,7 @@ pub(crate) enum Anomaly {
     /// The manifest marks the snapshot as suspect for the given reason.
     Suspect(String),
     /// An earlier snapshot of the same etcd cluster has a higher revision.
-    WentBack {
+    RevisionDecreased {
         /// The snapshot being checked.
         id: SnapshotId,
         /// The earlier snapshot with the higher revision.
@@ -23,7 +23,7 @@ pub(crate) enum Anomaly {
     },
     /// An earlier snapshot of a different etcd cluster has a higher revision. A restored cluster
     /// would have continued above that revision, so this cluster started empty.
-    BeganAnew {
+    StartedEmpty {
         /// The ID of the previous etcd cluster.
         cluster_id: ClusterId,
         /// The newest snapshot of the previous etcd cluster.
@@ -35,8 +35,8 @@ impl Anomaly {
     pub(crate) fn notice(&self) -> Notice {
         let kind = match self {
             Self::Suspect(_) => NoticeKind::SnapshotSuspect,
-            Self::WentBack { .. } => NoticeKind::RevisionWentBack,
-            Self::BeganAnew { .. } => NoticeKind::ClusterStartedEmpty,
+            Self::RevisionDecreased { .. } => NoticeKind::RevisionWentBack,
+            Self::StartedEmpty { .. } => NoticeKind::ClusterStartedEmpty,
         };
         kind.with(self.to_string())
     }
@@ -46,7 +46,7 @@ impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Suspect(reason) => write!(f, "this snapshot is suspect: {reason}"),
-            Self::WentBack { id, earlier } => write!(
+            Self::RevisionDecreased { id, earlier } => write!(
                 f,
                 "this snapshot is at revision {}, but the earlier snapshot {earlier} of the same \
                  etcd cluster is at revision {}. The cluster was rolled back or lost data, so \
@@ -54,7 +54,7 @@ impl fmt::Display for Anomaly {
                 id.revision(),
                 earlier.revision()
             ),
-            Self::BeganAnew { cluster_id, earlier } => write!(
+            Self::StartedEmpty { cluster_id, earlier } => write!(
                 f,
                 "this snapshot is from a new etcd cluster that was not restored from the previous \
                  one. The previous cluster had reached at least revision {}. To restore the \
@@ -69,7 +69,7 @@ impl fmt::Display for Anomaly {
 ///
 /// An earlier manifest is read only if its ID shows a higher revision. Unreadable manifests are
 /// ignored.
-pub(crate) async fn of(
+pub(crate) async fn detect(
     repository: &Repository,
     listing: &Listing,
     manifest: &Manifest,
@@ -77,7 +77,7 @@ pub(crate) async fn of(
 ) -> Vec<Anomaly> {
     let mut anomalies: Vec<_> = manifest.suspect.iter().cloned().map(Anomaly::Suspect).collect();
     let to_candidate = |manifest: &Manifest| {
-        Candidate::of(manifest, listing.stored_at.get(&manifest.id).copied(), now)
+        Candidate::from_manifest(manifest, listing.stored_at.get(&manifest.id).copied(), now)
     };
 
     // The listing is sorted newest first.
@@ -97,8 +97,8 @@ pub(crate) async fn of(
     let mut candidates: Vec<_> =
         loaded.iter().map(|loaded| to_candidate(&loaded.manifest)).collect();
     newest::sort(&mut candidates);
-    if let Some(earlier) = newest::went_back(&candidates, &to_candidate(manifest)) {
-        anomalies.push(Anomaly::WentBack { id: manifest.id, earlier: earlier.id });
+    if let Some(earlier) = newest::find_rollback_before(&candidates, &to_candidate(manifest)) {
+        anomalies.push(Anomaly::RevisionDecreased { id: manifest.id, earlier: earlier.id });
     }
 
     let is_other_cluster =
@@ -107,7 +107,7 @@ pub(crate) async fn of(
         && manifest.kind == ImageKind::Full
         && let Some(cluster_id) = earlier.cluster_id
     {
-        anomalies.push(Anomaly::BeganAnew { cluster_id, earlier: earlier.id });
+        anomalies.push(Anomaly::StartedEmpty { cluster_id, earlier: earlier.id });
     }
     anomalies
 }

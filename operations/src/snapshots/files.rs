@@ -19,7 +19,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::unpack::{Content, Folder, FolderListing, Head, ListedFile};
 use etcdr_repository::{SnapshotName, StoreFault};
-use etcdr_schemas::config::FILES;
+use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
 use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId};
@@ -44,11 +44,15 @@ mod stamps;
 pub use fetch::{FetchedFile, Fetcher};
 pub(crate) use freshness::{FreshnessCheck, MAX_OPTIONAL_BYTES, ReadBudget, target_age};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::RECENT;
+
 /// The maximum number of a cluster's files to examine, starting with the newest.
 pub const MAX_FILES: usize = 10_000;
 /// The number of file headers that are read concurrently. This many recent files are also enough to
 /// find the newest complete one.
-pub const RECENT: usize = 16;
+pub const MAX_RECENT_FILES: usize = 16;
 /// The maximum number of cluster names in a message.
 const MAX_LISTED_CLUSTERS: usize = 20;
 
@@ -150,7 +154,7 @@ impl FileRepository {
     /// Returns the URL of the repository, without credentials.
     #[must_use]
     pub fn url(&self) -> String {
-        format!("{FILES}{}", self.folder.location())
+        format!("{EXTERNAL_URL_PREFIX}{}", self.folder.location())
     }
 
     /// Returns one cluster name for each directory that contains snapshots.
@@ -175,7 +179,7 @@ impl FileRepository {
                 clusters.insert(cluster.clone());
                 continue;
             }
-            let cluster_files = self.look(cluster, 1).await?;
+            let cluster_files = self.examine_files(cluster, 1).await?;
             if !cluster_files.files.is_empty() {
                 clusters.insert(cluster.clone());
             } else if !cluster_files.unrecognized.is_empty() {
@@ -219,12 +223,13 @@ impl FileRepository {
     ///
     /// # Errors
     /// Fails if the storage backend is unreachable.
-    pub async fn look(
+    pub async fn examine_files(
         &self,
         cluster: &ClusterName,
         min_complete: usize,
     ) -> Result<ClusterFiles, Error> {
-        let mut batches = self.listed.get(cluster).map_or(&[][..], Vec::as_slice).chunks(RECENT);
+        let mut batches =
+            self.listed.get(cluster).map_or(&[][..], Vec::as_slice).chunks(MAX_RECENT_FILES);
         let identify_file = |dated: &DatedFile, head: &Head| FoundFile {
             facts: identify::describe(dated, head, self.now),
             dated: dated.clone(),
@@ -289,7 +294,9 @@ impl FileRepository {
     async fn read_head(&self, listed: &ListedFile) -> Result<Option<Head>, Error> {
         match self.folder.head(listed).await {
             Ok(head) => Ok(Some(head)),
-            Err(error) if error.store_fault().is_some_and(StoreFault::passes) => Err(error.into()),
+            Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
+                Err(error.into())
+            }
             Err(_) if self.folder.has_changed(listed).await => Ok(None),
             Err(error) => {
                 let content = Content::Unsupported(error.to_string());
@@ -327,7 +334,7 @@ pub fn taken_at_of(path: &Path, modified: Option<DateTime<Utc>>, now: DateTime<U
         {
             TakenAt::FileName(time)
         }
-        _ => TakenAt::of_file(modified, now),
+        _ => TakenAt::from_modification_time(modified, now),
     }
 }
 
@@ -391,7 +398,7 @@ impl ClusterFiles {
     /// Returns the complete file that was taken before the file with the given ID.
     #[must_use]
     pub fn before(&self, id: &SnapshotId) -> Option<&FoundFile> {
-        self.complete().skip_while(|file| !file.is(id)).nth(1)
+        self.complete().skip_while(|file| !file.has_id(id)).nth(1)
     }
 }
 
@@ -399,7 +406,7 @@ impl FoundFile {
     /// Returns `true` if `id` identifies this file. The revision is ignored, because a drill's IDs
     /// include it but a listing's do not.
     #[must_use]
-    pub fn is(&self, id: &SnapshotId) -> bool {
+    pub fn has_id(&self, id: &SnapshotId) -> bool {
         (self.facts.id.nonce(), self.facts.id.time()) == (id.nonce(), id.time())
     }
 
@@ -410,7 +417,7 @@ impl FoundFile {
     }
 
     fn matches_part(&self, part: &str) -> bool {
-        part.parse().is_ok_and(|id| self.is(&id))
+        part.parse().is_ok_and(|id| self.has_id(&id))
             || self.facts.id.to_string().contains(part)
             || self.facts.name.contains(part)
     }
@@ -421,18 +428,18 @@ impl FoundFile {
     /// Returns [`Error::UnusableFile`] if the file is incomplete, corrupt or unreadable.
     pub fn check(&self) -> Result<(), Error> {
         match &self.facts.reason {
-            Some(reason) => Err(self.unusable(self.facts.state, reason.clone())),
+            Some(reason) => Err(self.unusable_error(self.facts.state, reason.clone())),
             None => Ok(()),
         }
     }
 
     /// Creates an [`Error::UnusableFile`] for this file.
-    pub(crate) fn unusable(&self, state: FileState, reason: String) -> Error {
+    pub(crate) fn unusable_error(&self, state: FileState, reason: String) -> Error {
         Error::UnusableFile { name: self.facts.name.clone(), state, reason }
     }
 
     /// Marks the file as unusable for the given reason.
-    pub(crate) fn mark(&mut self, state: FileState, reason: String) {
+    pub(crate) fn mark_unusable(&mut self, state: FileState, reason: String) {
         self.facts.state = state;
         self.facts.reason = Some(reason);
     }

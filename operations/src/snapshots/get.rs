@@ -27,8 +27,12 @@ use crate::archive::{Finder, FoundMoment};
 
 pub use crate::kubernetes::at_rest::EncryptionConfig;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Found;
+
 /// The maximum number of bytes of keys and values to hold in memory.
-pub(crate) const MOST_HELD: usize = 64 << 20;
+pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes of keys and values to hold in memory for a report.
 const MAX_REPORT_BYTES: usize = 256 << 20;
 /// The maximum number of similar keys to suggest.
@@ -45,7 +49,7 @@ pub enum Values {
 
 /// The result of searching a backup for keys.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct KeyMatches {
     /// The selector that was used, with custom kinds resolved through their CRDs.
     pub selector: Selector,
     /// The matching live keys, with their newest versions.
@@ -71,9 +75,9 @@ pub struct Version {
     number: i64,
     /// The size of the value in bytes, even if the value was not loaded.
     size: u64,
-    /// Whether all versions of the key matched [`Search::passes_over`].
-    pub(crate) is_passed_over: bool,
-    /// Whether the value was dropped by [`Search::omits_value`].
+    /// Whether all versions of the key matched [`KeySearch::skips_version`].
+    pub(crate) is_skipped: bool,
+    /// Whether the value was dropped by [`KeySearch::omits_value`].
     pub(crate) is_omitted: bool,
     /// The custom kind that this key defines, if it is a CRD that the selector needs.
     defined_kind: Option<Box<ObjectKind>>,
@@ -82,7 +86,7 @@ pub struct Version {
 impl Version {
     /// Converts this version of `key` into a report entry.
     #[must_use]
-    pub fn stored(self, key: &[u8]) -> StoredKey {
+    pub fn into_stored_key(self, key: &[u8]) -> StoredKey {
         StoredKey {
             key: key_text(key),
             revision: self.at.main,
@@ -100,7 +104,7 @@ impl Version {
     }
 }
 
-impl Found {
+impl KeyMatches {
     /// Resolves words that are both a key and a kind in favor of the key. Returns `true` if all
     /// literal keys exist, and then drops all other matches.
     fn prefer_literal_keys(&mut self) -> bool {
@@ -108,7 +112,7 @@ impl Found {
         let all_keys_exist = !keys.is_empty() && keys.iter().all(|key| self.keys.contains_key(key));
         if all_keys_exist {
             self.selector.objects.clear();
-            self.keys.retain(|key, _| self.selector.fits(key));
+            self.keys.retain(|key, _| self.selector.matches(key));
         }
         all_keys_exist
     }
@@ -130,14 +134,18 @@ impl Found {
 ///
 /// # Errors
 /// Fails if the source cannot be read, the selector is ambiguous, or the result is too large.
-/// Corrupt pages are not an error, and are listed in [`Found::unread`].
-pub async fn read(source: KeySource, selector: Selector, values: Values) -> Result<Found, Error> {
+/// Corrupt pages are not an error, and are listed in [`KeyMatches::unread`].
+pub async fn read(
+    source: KeySource,
+    selector: Selector,
+    values: Values,
+) -> Result<KeyMatches, Error> {
     spawn_blocking(move || {
-        let search = Search {
+        let search = KeySearch {
             values,
-            most: MAX_REPORT_BYTES,
+            max_bytes: MAX_REPORT_BYTES,
             omits_value: &|_| false,
-            passes_over: &|_| false,
+            skips_version: &|_| false,
         };
         let rows = source.rows()?;
 
@@ -154,20 +162,24 @@ pub async fn read(source: KeySource, selector: Selector, values: Values) -> Resu
 }
 
 /// The options for a key search.
-pub(crate) struct Search<'a> {
+pub(crate) struct KeySearch<'a> {
     pub(crate) values: Values,
     /// The maximum number of bytes of keys and values to hold in memory.
-    pub(crate) most: usize,
+    pub(crate) max_bytes: usize,
     /// A predicate for versions whose value is not needed.
     pub(crate) omits_value: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
     /// A predicate for versions to skip, so that the previous version of the key is kept.
-    pub(crate) passes_over: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
+    pub(crate) skips_version: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
 }
 
-impl Search<'_> {
+impl KeySearch<'_> {
     /// Scans all records for matching keys. Resolving custom kinds and suggesting similar keys each
     /// take one more scan.
-    pub(crate) fn run(&self, rows: &Rows<Medium>, mut selector: Selector) -> Result<Found, Error> {
+    pub(crate) fn run(
+        &self,
+        rows: &Rows<DatabaseReader>,
+        mut selector: Selector,
+    ) -> Result<KeyMatches, Error> {
         let mut matches = self.scan_records(rows, &selector)?;
         if matches.prefer_literal_keys() {
             return Ok(matches);
@@ -196,9 +208,9 @@ impl Search<'_> {
     fn search_index(
         &self,
         image: &SealedImage,
-        rows: &Rows<Medium>,
+        rows: &Rows<DatabaseReader>,
         selector: &Selector,
-    ) -> Option<Found> {
+    ) -> Option<KeyMatches> {
         let is_object = selector.is_single() && !selector.needs_definitions();
         if selector.prefix || selector.keys.is_empty() && !is_object {
             return None;
@@ -206,7 +218,7 @@ impl Search<'_> {
 
         let mut search = IndexSearch::new(selector);
         image.read_index(&mut |entries| search.push(entries))?;
-        let mut matches = Found { selector: selector.clone(), ..Found::default() };
+        let mut matches = KeyMatches { selector: selector.clone(), ..KeyMatches::default() };
         for (key, mut candidates) in search.candidates {
             let version = loop {
                 let record_key = candidates.pop_last()?;
@@ -217,7 +229,7 @@ impl Search<'_> {
                     break self.to_version(selector, true, record_key, &record)?;
                 }
             };
-            if version.memory_size(&key) > self.most / 16 {
+            if version.memory_size(&key) > self.max_bytes / 16 {
                 return None;
             }
             if !version.at.tombstone {
@@ -229,10 +241,14 @@ impl Search<'_> {
 
     /// Scans all records once, and collects the newest version of each matching key, namespace and
     /// CRD.
-    fn scan_records(&self, rows: &Rows<Medium>, selector: &Selector) -> Result<Found, Error> {
-        let mut matches = Found { selector: selector.clone(), ..Found::default() };
+    fn scan_records(
+        &self,
+        rows: &Rows<DatabaseReader>,
+        selector: &Selector,
+    ) -> Result<KeyMatches, Error> {
+        let mut matches = KeyMatches { selector: selector.clone(), ..KeyMatches::default() };
         let choose = |record_key, record: &KeyValue<'_>| {
-            let is_wanted = selector.fits(record.key);
+            let is_wanted = selector.matches(record.key);
             let version = self.to_version(selector, is_wanted, record_key, record)?;
             let memory_size = version.memory_size(record.key);
             Some(((is_wanted, record.key.to_vec(), version), memory_size))
@@ -241,7 +257,8 @@ impl Search<'_> {
         let mut buffered_bytes = 0;
         matches.unread = rows.select(&choose, &mut |(is_wanted, key, version)| {
             let versions = if is_wanted { &mut matches.keys } else { &mut matches.containers };
-            if buffered_bytes > self.most || version.is_passed_over && versions.contains_key(&key) {
+            if buffered_bytes > self.max_bytes || version.is_skipped && versions.contains_key(&key)
+            {
                 return;
             }
             buffered_bytes -=
@@ -251,8 +268,8 @@ impl Search<'_> {
                 versions.insert(key, version);
             }
         })?;
-        if buffered_bytes > self.most {
-            Err(Error::TooMuch { most: self.most })
+        if buffered_bytes > self.max_bytes {
+            Err(Error::TooMuch { most: self.max_bytes })
         } else {
             Ok(matches)
         }
@@ -289,7 +306,7 @@ impl Search<'_> {
             lease: record.lease,
             number: record.version,
             size: record.value.len() as u64,
-            is_passed_over: !record_key.tombstone && (self.passes_over)(record),
+            is_skipped: !record_key.tombstone && (self.skips_version)(record),
             defined_kind: needs_definition
                 .then(|| ObjectKind::defined_by(record.value))
                 .flatten()
@@ -302,7 +319,7 @@ impl Search<'_> {
 ///
 /// Similarity is Dice's coefficient over pairs of adjacent bytes. It is cheap enough for millions
 /// of keys, and does not depend on which part was mistyped.
-fn similar_keys(rows: &Rows<Medium>, selector: &Selector) -> Result<Vec<String>, Error> {
+fn similar_keys(rows: &Rows<DatabaseReader>, selector: &Selector) -> Result<Vec<String>, Error> {
     /// Longer keys are skipped, because a user would not type them.
     const MAX_KEY_BYTES: usize = 512;
     /// This exceeds the number of suggestions, because later records may delete candidates.
@@ -314,7 +331,7 @@ fn similar_keys(rows: &Rows<Medium>, selector: &Selector) -> Result<Vec<String>,
         pairs
     }
 
-    let wanted = bigrams(&selector.example());
+    let wanted = bigrams(&selector.first_name());
 
     let choose = |record_key: RowKey, record: &KeyValue<'_>| {
         let name = (record.key.len() <= MAX_KEY_BYTES).then(|| selector.name_of(record.key))?;
@@ -345,7 +362,7 @@ const MAX_WORKERS: usize = 4;
 /// A snapshot, file or point in time whose keys can be read without a restore.
 pub struct KeySource {
     /// Opens a new reader, whose caches are freed when it is dropped.
-    open: Box<dyn Fn() -> Medium + Send>,
+    open: Box<dyn Fn() -> DatabaseReader + Send>,
     /// The archived changes to apply on top of the snapshot, for a point in time.
     changes: Option<Changes>,
     /// The stored snapshot data, used to read its key index.
@@ -353,9 +370,9 @@ pub struct KeySource {
 }
 
 /// A random-access reader over a local file or stored snapshot data.
-pub(crate) struct Medium(Arc<dyn ReadAt + Send>);
+pub(crate) struct DatabaseReader(Arc<dyn ReadAt + Send>);
 
-impl ReadAt for Medium {
+impl ReadAt for DatabaseReader {
     fn size(&self) -> u64 {
         self.0.size()
     }
@@ -372,7 +389,11 @@ impl KeySource {
     /// Fails if the file cannot be opened.
     pub fn file(path: &Path) -> Result<Self, Error> {
         let file = Arc::new(LocalFile::open(path)?);
-        Ok(Self { open: Box::new(move || Medium(file.clone())), changes: None, image: None })
+        Ok(Self {
+            open: Box::new(move || DatabaseReader(file.clone())),
+            changes: None,
+            image: None,
+        })
     }
 
     /// Opens a stored snapshot of the finder's cluster.
@@ -384,7 +405,7 @@ impl KeySource {
         let image = finder.repository.open_image(&manifest.image, finder.identities).await?;
         Ok(Self {
             image: Some(image.clone()),
-            open: Box::new(move || Medium(Arc::new(image.random()))),
+            open: Box::new(move || DatabaseReader(Arc::new(image.random()))),
             changes: None,
         })
     }
@@ -395,7 +416,7 @@ impl KeySource {
     /// # Errors
     /// Fails in the same cases as [`KeySource::snapshot`].
     pub async fn moment(finder: &Finder<'_>, moment: &FoundMoment) -> Result<Self, Error> {
-        let segments = Mutex::new(finder.changes_to(moment));
+        let segments = Mutex::new(finder.segment_rows(moment));
         let source = Arc::new(move |up_to, take: &mut TakeRow<'_>| {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)
         });
@@ -425,7 +446,7 @@ impl KeySource {
     }
 
     /// Opens the MVCC records for scanning. This function blocks.
-    pub(crate) fn rows(&self) -> etcdr_restore_engine::Result<Rows<Medium>> {
+    pub(crate) fn rows(&self) -> etcdr_restore_engine::Result<Rows<DatabaseReader>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Rows::open((self.open)(), self.changes.clone(), cores.min(MAX_WORKERS))
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use etcdr_repository::{Identities, Repository};
 use etcdr_restore_engine::inspect::{self as engine, Options};
-use etcdr_schemas::diagnose::carried;
+use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::report::InspectReport;
 use etcdr_schemas::report::inspect::Form;
 use etcdr_schemas::{ClusterName, ExitCode, Progress, SnapshotId};
@@ -47,5 +47,5 @@ pub async fn snapshot(
 
 /// Returns `true` if a read failed because the data is corrupt rather than unavailable.
 fn is_corruption(error: &io::Error) -> bool {
-    carried(error).is_some_and(|error| error.exit_code() == ExitCode::Damaged)
+    wrapped_error(error).is_some_and(|error| error.exit_code() == ExitCode::Damaged)
 }

@@ -2,13 +2,13 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::WINDOW;
-use etcdr_repository::{Candidate, Identities, Recent, Repository, SnapshotName};
+use etcdr_repository::{Candidate, Identities, RecentSnapshots, Repository, SnapshotName};
 use etcdr_schemas::{ClusterId, ClusterName, Notice, NoticeKind, SnapshotId};
 
 use crate::Error;
 use crate::archive::Finder;
 use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::{not_considered, query_secondaries};
+use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
 use crate::snapshots::resolve::{Query, Stored, select};
 
 /// A secondary repository that contains a requested recovery point.
@@ -26,9 +26,17 @@ pub struct Replica {
 #[doc(hidden)]
 pub use Replica as Elsewhere;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{holding, look_in_replicas as look};
+
 /// Returns the secondary repositories that contain the recovery point `name`. Repositories that do
 /// not respond in time are omitted.
-pub async fn look(settings: &Settings, name: &SnapshotName, now: DateTime<Utc>) -> Vec<Replica> {
+pub async fn find_replicas(
+    settings: &Settings,
+    name: &SnapshotName,
+    now: DateTime<Utc>,
+) -> Vec<Replica> {
     let cluster = &settings.config.cluster;
     let replies = query_secondaries(settings, |repository| async move {
         let query = Query::new(name, false);
@@ -60,7 +68,10 @@ pub async fn look(settings: &Settings, name: &SnapshotName, now: DateTime<Utc>) 
 
 /// Returns the name of each secondary repository that contains any of `ids`, with the IDs that it
 /// contains.
-pub async fn holding(settings: &Settings, ids: &[SnapshotId]) -> Vec<(String, Vec<SnapshotId>)> {
+pub async fn replicas_containing(
+    settings: &Settings,
+    ids: &[SnapshotId],
+) -> Vec<(String, Vec<SnapshotId>)> {
     let cluster = &settings.config.cluster;
     let replies = query_secondaries(settings, |repository| async move {
         let listed = repository.list(cluster).await?.ids;
@@ -111,7 +122,7 @@ pub async fn snapshots(
 ) -> (Vec<SecondarySnapshots>, Vec<Notice>) {
     let replies = query_secondaries(settings, |repository| async move {
         let listing = repository.list(cluster).await?;
-        let recent = Recent::of(&repository, cluster, &listing, now);
+        let recent = RecentSnapshots::new(&repository, cluster, &listing, now);
         let newest = first_restorable(&repository, &recent, None).await?;
         Ok((listing.ids, newest))
     });
@@ -121,7 +132,7 @@ pub async fn snapshots(
     for (repository, reply) in replies.await {
         match reply {
             Ok((ids, newest)) => listings.push(SecondarySnapshots { repository, ids, newest }),
-            Err(error) => notes.push(not_considered(&repository, &error)),
+            Err(error) => notes.push(unreachable_notice(&repository, &error)),
         }
     }
     (listings, notes)
@@ -139,21 +150,26 @@ pub async fn newest_restorable(
     now: DateTime<Utc>,
 ) -> Result<Option<Candidate>, Error> {
     let listing = repository.list(cluster).await?;
-    first_restorable(repository, &Recent::of(repository, cluster, &listing, now), cluster_id).await
+    first_restorable(
+        repository,
+        &RecentSnapshots::new(repository, cluster, &listing, now),
+        cluster_id,
+    )
+    .await
 }
 
 /// Returns the newest restorable snapshot among the first [`WINDOW`] entries of `recent`.
 async fn first_restorable(
     repository: &Repository,
-    recent: &Recent<'_>,
+    recent: &RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<Candidate>, Error> {
     for id in recent.order().iter().take(WINDOW) {
-        let Some(snapshot) = recent.one(id).await? else { continue };
+        let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let Some(loaded) = &snapshot.loaded else { continue };
         let candidate = snapshot.candidate;
         let is_other_cluster = cluster_id.is_some() && candidate.cluster_id != cluster_id;
-        if is_other_cluster || !candidate.proof.is_sound() {
+        if is_other_cluster || !candidate.proof.is_healthy() {
             continue;
         }
 

@@ -83,7 +83,7 @@ impl OpenRepository {
     pub fn finder<'a>(&'a self, identities: &'a Identities) -> Finder<'a> {
         let cluster = &self.settings.config.cluster;
         Finder::new(&self.repository, cluster, identities, self.now)
-            .with_memory(Memory::of(&self.settings))
+            .with_memory(Memory::from_settings(&self.settings))
     }
 
     /// Loads the decryption keys only for a point in time, so that snapshots can be checked without

@@ -13,14 +13,14 @@ use etcdr_restore_engine::bolt::ScanBudget;
 use etcdr_restore_engine::check as engine;
 use etcdr_restore_engine::check::Content;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::semantic::{self, Examined};
-use etcdr_restore_engine::stream::{Checked, Expected, Form};
+use etcdr_restore_engine::semantic::{self, DatabaseVerdict};
+use etcdr_restore_engine::stream::{ExpectedChecksum, FileFormat, HashVerifier};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{
     Finding, FindingKind, Level, Severity, Unusable, Verdict, VerifyReport,
 };
 use etcdr_schemas::{
-    ClusterName, Diagnose, ExitCode, Hidden, Message, Progress, ReadAt, SnapshotId, Subcommand,
+    ClusterName, Diagnose, ExitCode, Message, NoProgress, Progress, ReadAt, SnapshotId, Subcommand,
     message,
 };
 use tokio::task::spawn_blocking;
@@ -28,7 +28,11 @@ use tokio::task::spawn_blocking;
 pub use crate::Error;
 use crate::snapshots::anomalies::{self, Anomaly};
 
-pub use local_results::{found_good, remember};
+pub use local_results::{remember, verified_snapshots};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::found_good;
 
 mod local_results;
 
@@ -185,13 +189,13 @@ pub async fn snapshot(
 
     let mut findings = chain_findings(repository.chain(&loaded).await?, id);
     let listing = repository.list(cluster).await?;
-    let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
+    let anomalies = anomalies::detect(repository, &listing, &loaded.manifest, now).await;
     findings.extend(anomalies.iter().filter_map(|anomaly| {
         let kind = match anomaly {
             Anomaly::Suspect(_) => SUSPECT,
-            Anomaly::WentBack { .. } => REVISION_BACK,
+            Anomaly::RevisionDecreased { .. } => REVISION_BACK,
             // This anomaly is reported during a restore instead.
-            Anomaly::BeganAnew { .. } => return None,
+            Anomaly::StartedEmpty { .. } => return None,
         };
         Some(kind.at(id.to_string(), anomaly.to_string()))
     }));
@@ -203,7 +207,7 @@ pub async fn snapshot(
     // A prune with a short grace period may have deleted the data in the meantime, which is not
     // corruption.
     let has_failed = result.is_err() || !verification.report.ok;
-    if has_failed && repository.is_gone_since(cluster, id).await.unwrap_or(false) {
+    if has_failed && repository.was_deliberately_deleted(cluster, id).await.unwrap_or(false) {
         let cluster = cluster.clone();
         let name = id.to_string();
         let gone = RepositoryError::UnknownSnapshot { cluster, name, nearest: Vec::new() };
@@ -329,14 +333,16 @@ fn chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
             let message = "the previous manifest in the chain is missing or modified, and the \
                 deletion log does not account for it";
             let mut findings = vec![CHAIN_BROKEN.at(id.to_string(), message)];
-            findings.extend(unusable_pages.into_iter().take(MAX_UNUSABLE_PAGES).map(unreadable));
+            findings.extend(
+                unusable_pages.into_iter().take(MAX_UNUSABLE_PAGES).map(unusable_page_finding),
+            );
             findings
         }
     }
 }
 
 /// Creates the finding for an unusable page of the deletion log.
-pub(crate) fn unreadable(page: Unusable) -> Finding {
+pub(crate) fn unusable_page_finding(page: Unusable) -> Finding {
     let reason: String = page.reason.chars().take(400).collect();
     LEDGER_UNREADABLE.at(page.key, reason)
 }
@@ -346,7 +352,7 @@ struct ContentPass {
     sealed: SealedImage,
     content: Content,
     /// The results of the higher levels, if the same pass showed that the structure is intact.
-    examined: Option<Examined>,
+    examined: Option<DatabaseVerdict>,
 }
 
 /// Decrypts, decompresses and hashes the snapshot data, normally in a single pass.
@@ -363,13 +369,13 @@ async fn read_content(
     let progress = Arc::clone(progress);
     let size = image.plain_size;
     let sha256 = image.plain_sha256;
-    let expected = move |checked| Some(Expected { size, sha256, checked });
+    let expected = move |checked| Some(ExpectedChecksum { size, sha256, checked });
 
     let read = move || {
         let mut chunks = sealed.chunks();
-        let by_reader = expected(Checked::ByReader);
+        let by_reader = expected(HashVerifier::ByReader);
         let (mut content, examined) = match level {
-            Level::Semantic => semantic::content_and_rows(
+            Level::Semantic => semantic::examine_stream(
                 &mut chunks,
                 by_reader,
                 &sealed.random(),
@@ -383,7 +389,9 @@ async fn read_content(
                     engine::content_and_outline(chunks, by_reader, &*progress)?;
                 (
                     content,
-                    outline.structure().map(|structure| Examined { structure, semantic: None }),
+                    outline
+                        .structure()
+                        .map(|structure| DatabaseVerdict { structure, semantic: None }),
                 )
             }
             _ => (engine::content(chunks, by_reader, &*progress)?, None),
@@ -391,9 +399,9 @@ async fn read_content(
 
         // This level must verify etcd's own checksum. If the checksum was not confirmed, read the
         // data again so that the engine reports the reason.
-        let has_digest = content.form == Some(Form::Snapshot) && sealed.ends_with_digest();
+        let has_digest = content.form == Some(FileFormat::Snapshot) && sealed.ends_with_digest();
         if content.findings.is_empty() && !has_digest {
-            content = engine::content(sealed.chunks(), expected(Checked::Here), &*progress)?;
+            content = engine::content(sealed.chunks(), expected(HashVerifier::Here), &*progress)?;
         }
         Ok(ContentPass { sealed, content, examined })
     };
@@ -410,15 +418,15 @@ fn check_database(
     options: &VerifyOptions,
     manifest: Option<&Manifest>,
     progress: &dyn Progress,
-) -> etcdr_restore_engine::Result<Examined> {
+) -> etcdr_restore_engine::Result<DatabaseVerdict> {
     let workers = worker_count();
     if options.level >= Level::Semantic {
-        let budget = ScanBudget { table: semantic::KEY_TABLE, ..workers.into() };
+        let budget = ScanBudget { table: semantic::MAX_KEY_TABLE_BYTES, ..workers.into() };
         let scratch_dir = options.scratch_dir.as_deref();
         return semantic::examine_with(&image, manifest, budget, scratch_dir, progress);
     }
     let structure = engine::structure_with(image, workers, progress)?;
-    Ok(Examined { structure, semantic: None })
+    Ok(DatabaseVerdict { structure, semantic: None })
 }
 
 /// Verifies a file from level `content` up: first its bytes, supplied as `chunks`, and then its
@@ -443,8 +451,8 @@ pub async fn file(
     // for the same pages.
     let can_check_database = options.level >= Level::Structure && unpack::is_plain(path)?;
     let database = if can_check_database { Some(LocalFile::open(path)?) } else { None };
-    let examined =
-        database.map(|file| spawn_blocking(move || check_database(file, &options, None, &Hidden)));
+    let examined = database
+        .map(|file| spawn_blocking(move || check_database(file, &options, None, &NoProgress)));
 
     let progress = Arc::clone(progress);
     let content = spawn_blocking(move || engine::content(chunks, None, progress.as_ref()));
@@ -533,10 +541,10 @@ impl Verification {
     /// Records the results of levels `structure` and `semantic`.
     fn record_database_levels(
         &mut self,
-        examined: etcdr_restore_engine::Result<Examined>,
+        examined: etcdr_restore_engine::Result<DatabaseVerdict>,
         place: &str,
     ) -> Result<(), Error> {
-        let Examined { structure, semantic } = match examined {
+        let DatabaseVerdict { structure, semantic } = match examined {
             Ok(examined) => examined,
             Err(error) => {
                 return self.record_error(STRUCTURE_DAMAGED, Level::Structure, place, error);

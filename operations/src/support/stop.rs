@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use etcdr_schemas::diagnose::carry;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Progress};
 use tokio::sync::watch;
 
@@ -42,7 +42,7 @@ impl StopFlag {
     }
 
     /// Waits until the flag is raised. This future yields once first, so that work polled alongside
-    /// it can call [`Self::wind_up`] when it starts.
+    /// it can call [`Self::request_grace_period`] when it starts.
     pub async fn raised(&self) {
         tokio::task::yield_now().await;
         // This cannot fail, because the sender lives as long as the flag.
@@ -53,7 +53,7 @@ impl StopFlag {
     /// is raised, instead of being dropped. The returned receiver becomes `true` when the command
     /// should stop.
     #[must_use]
-    pub fn wind_up(&self, grace: Duration) -> watch::Receiver<bool> {
+    pub fn request_grace_period(&self, grace: Duration) -> watch::Receiver<bool> {
         let millis = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         // Keep the longest period, because a command whose parts stop in sequence requests enough
         // time for all of them.
@@ -89,17 +89,19 @@ impl StopFlag {
         I: Iterator<Item = io::Result<T>>,
     {
         let flag = self.clone();
-        items.map(move |item| if flag.is_raised() { Err(carry(Interrupted)) } else { item })
+        items.map(
+            move |item| if flag.is_raised() { Err(wrap_in_io_error(Interrupted)) } else { item },
+        )
     }
 }
 
 /// A [`Progress`] wrapper that interrupts the work when the stop flag is raised.
-pub(crate) struct Stoppable {
+pub(crate) struct StoppableProgress {
     pub(crate) progress: Arc<dyn Progress>,
     pub(crate) stop: StopFlag,
 }
 
-impl Progress for Stoppable {
+impl Progress for StoppableProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
         self.progress.begin(stage, total);
     }
@@ -113,7 +115,7 @@ impl Progress for Stoppable {
     }
 
     fn go_on(&self) -> io::Result<()> {
-        if self.stop.is_raised() { Err(carry(Interrupted)) } else { Ok(()) }
+        if self.stop.is_raised() { Err(wrap_in_io_error(Interrupted)) } else { Ok(()) }
     }
 }
 

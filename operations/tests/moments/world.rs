@@ -15,7 +15,7 @@ use etcdr_repository::{
 };
 use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::mvcc::RowKey;
-use etcdr_restore_engine::segment::{Encoder, Received};
+use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
 use etcdr_schemas::manifest::{Manifest, Source};
 use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::stream::{
@@ -35,7 +35,9 @@ use object_store::{
 };
 use tempfile::TempDir;
 
-use super::support::{Keys, info, keys_in, manifest, patience, time};
+use super::support::{
+    AgeKeys, list_object_keys, test_manifest, test_repository_info, test_retry_policy, time_at_hour,
+};
 
 /// An in-memory storage backend that records read requests and reports preset modification times.
 #[derive(Debug, Default)]
@@ -263,7 +265,7 @@ pub(crate) struct TestRepository {
 
 /// Returns the time `second` seconds after the start of the test timeline.
 pub(crate) fn at_second(second: i64) -> DateTime<Utc> {
-    time(0) + TimeDelta::seconds(second)
+    time_at_hour(0) + TimeDelta::seconds(second)
 }
 
 /// Returns the time at which lookups take place.
@@ -275,10 +277,14 @@ impl TestRepository {
     /// Creates a repository and applies `steps` to it.
     pub(crate) async fn build(steps: &[Step]) -> Self {
         let store = Arc::new(RecordingStore::default());
-        let info =
-            RepositoryInfo { recipients: Vec::new(), unencrypted: true, ..info(&Keys::new()) };
+        let info = RepositoryInfo {
+            recipients: Vec::new(),
+            unencrypted: true,
+            ..test_repository_info(&AgeKeys::new())
+        };
         let location = Location::memory();
-        let repository = Repository::init_on(Arc::clone(&store) as _, &location, patience(), info);
+        let repository =
+            Repository::init_on(Arc::clone(&store) as _, &location, test_retry_policy(), info);
         let mut world = Self {
             repository: repository.await.unwrap(),
             store,
@@ -335,7 +341,7 @@ impl TestRepository {
 
     /// Returns the object keys that contain `substring` and, unless it is 0, `revision`.
     async fn keys_matching(&self, substring: &str, revision: i64) -> Vec<Path> {
-        let keys = keys_in(self.store.as_ref()).await;
+        let keys = list_object_keys(self.store.as_ref()).await;
         let revision = if revision == 0 { String::new() } else { format!("{revision:020}") };
         let matching = keys.iter().filter(|key| key.contains(substring) && key.contains(&revision));
         matching.map(|key| Path::from(key.as_str())).collect()
@@ -377,7 +383,7 @@ impl TestRepository {
             source: Source { member_id, ..Source::default() },
             raft_index: u64::try_from(revision + etcd.raft_offset).ok().map(RaftIndex),
             compact_revision: (compacted > 0).then_some(Revision(compacted)),
-            ..manifest(&id, &data, image)
+            ..test_manifest(&id, &data, image)
         };
         repository.commit(manifest, None).await.unwrap();
         self.last_snapshot = Some(id);
@@ -414,7 +420,7 @@ impl TestRepository {
             let (row_key, message) = etcd.row(revision);
             encoder.row(row_key, &message).unwrap();
             let millis = u64::try_from(time(revision).timestamp_millis()).unwrap();
-            times.push(Received { revision: Revision(revision), millis, late });
+            times.push(ReceiveTime { revision: Revision(revision), millis, late });
         }
         let encoded = encoder.finish(&times, b"");
 
@@ -451,10 +457,14 @@ impl TestRepository {
             extra: serde_json::Map::new(),
         };
 
-        let sealed =
-            SealedSegment::seal(head, PackedBlocks::of(&encoded.blocks).unwrap(), None, None)
-                .await
-                .unwrap();
+        let sealed = SealedSegment::seal(
+            head,
+            PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
+            None,
+            None,
+        )
+        .await
+        .unwrap();
         assert!(self.repository.write_segment(&sealed).await.unwrap());
 
         let prefix = if kind == SegmentKind::Live { "/live/" } else { "/packs/" };
@@ -487,7 +497,7 @@ impl TestRepository {
         let mut settings = Settings::default();
         settings.config.repository.url = "file:///repository".to_owned();
         settings.user_state = Some(self.state_dir.path().to_owned());
-        Memory::of(&settings)
+        Memory::from_settings(&settings)
     }
 
     /// Resolves a name: `now`, `r50` for revision 50, or `t50` for second 50. A suffix such as `@7`

@@ -91,14 +91,14 @@ const METADATA_TOKEN_PATH: &str = "/latest/api/token";
 impl StoreFault {
     /// Returns `true` if the fault is transient, so that a retry may succeed.
     #[must_use]
-    pub const fn passes(self) -> bool {
+    pub const fn is_transient(self) -> bool {
         self.info().is_transient
     }
 
     /// Returns `true` if the backend is working but prevents the object from being deleted or
     /// changed.
     #[must_use]
-    pub const fn is_withheld(self) -> bool {
+    pub const fn is_protected(self) -> bool {
         matches!(self, Self::Exists | Self::Locked) || self.is_denied()
     }
 
@@ -111,7 +111,7 @@ impl StoreFault {
     /// Returns `true` if the fault indicates that conditional writes are unavailable, because the
     /// backend does not support them or the file system has no hard links.
     #[must_use]
-    pub const fn lacks_condition(self) -> bool {
+    pub const fn lacks_conditional_writes(self) -> bool {
         matches!(self, Self::Unsupported | Self::NoLinks)
     }
 
@@ -123,7 +123,7 @@ impl StoreFault {
     /// Classifies an `object_store` error. The backend's error code takes precedence, followed by
     /// the operating system's error, the library's error kind, the HTTP status and the message.
     #[must_use]
-    pub fn of(error: &object_store::Error) -> Self {
+    pub fn from_error(error: &object_store::Error) -> Self {
         let causes = error_chain(error);
         let texts: Vec<String> = causes.iter().map(ToString::to_string).collect();
 
@@ -754,7 +754,7 @@ mod tests {
     }
 
     fn fault_for_message(text: &str) -> StoreFault {
-        StoreFault::of(&object_store::Error::Generic { store: "S3", source: text.into() })
+        StoreFault::from_error(&object_store::Error::Generic { store: "S3", source: text.into() })
     }
 
     fn fault_for_response(status: u16, code: &str, message: &str) -> StoreFault {
@@ -824,7 +824,7 @@ mod tests {
         for (status, code, message, fault, is_transient, advice) in cases {
             let actual = fault_for_response(status, code, message);
             assert_eq!(actual, fault, "{status} {code} {message}");
-            assert_eq!(actual.passes(), is_transient, "{code}");
+            assert_eq!(actual.is_transient(), is_transient, "{code}");
             let actual_advice = actual.info().advice().to_string();
             assert!(actual_advice.contains(advice), "{code}: {actual_advice}");
         }
@@ -851,8 +851,8 @@ mod tests {
         for (errno, fault, is_transient) in cases {
             let source = io::Error::from_raw_os_error(errno).into();
             let error = object_store::Error::Generic { store: "file", source };
-            assert_eq!(StoreFault::of(&error), fault, "{errno}");
-            assert_eq!(fault.passes(), is_transient, "{errno}");
+            assert_eq!(StoreFault::from_error(&error), fault, "{errno}");
+            assert_eq!(fault.is_transient(), is_transient, "{errno}");
         }
     }
 
@@ -871,7 +871,7 @@ mod tests {
         ] {
             let source = Box::new(LocalError(message, io::Error::from_raw_os_error(errno)));
             let error = object_store::Error::Generic { store: "LocalFileSystem", source };
-            assert_eq!(StoreFault::of(&error), fault, "{message} {errno}");
+            assert_eq!(StoreFault::from_error(&error), fault, "{message} {errno}");
         }
     }
 
@@ -911,7 +911,7 @@ mod tests {
             [Box::new(timeout()), Box::new(HttpError::new(HttpErrorKind::Timeout, timeout()))];
         for source in sources {
             let error = object_store::Error::Generic { store: "S3", source };
-            assert_eq!(StoreFault::of(&error), Unanswered, "{error}");
+            assert_eq!(StoreFault::from_error(&error), Unanswered, "{error}");
         }
     }
 

@@ -12,11 +12,11 @@ const MAX_BYTES_PER_RECIPIENT: usize = 2 << 10;
 
 /// The maximum size of an age header that is written or read, in bytes. It fits the maximum number
 /// of recipients and the surrounding lines.
-pub(crate) const MAX_HEADER: usize = (MAX_RECIPIENTS + 1) * MAX_BYTES_PER_RECIPIENT;
+pub(crate) const MAX_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_BYTES_PER_RECIPIENT;
 
 /// The error for an age header that is incomplete or too large.
 #[derive(Debug, thiserror::Error)]
-#[error("the age header is incomplete or longer than {MAX_HEADER} bytes")]
+#[error("the age header is incomplete or longer than {MAX_HEADER_BYTES} bytes")]
 pub(crate) struct BadHeader;
 
 /// Returns the length of the age header at the start of `file`, or `None` if it is incomplete.
@@ -49,7 +49,7 @@ impl<R: Read> AgeFile<PayloadReader<R>> {
     /// Reads the header of `file`. Fails if the header is incomplete or too large.
     pub(crate) fn open(mut file: R) -> io::Result<Self> {
         let mut header = Vec::new();
-        file.by_ref().take(MAX_HEADER as u64).read_to_end(&mut header)?;
+        file.by_ref().take(MAX_HEADER_BYTES as u64).read_to_end(&mut header)?;
 
         let bad_header = || io::Error::new(io::ErrorKind::InvalidData, BadHeader);
         let payload = header.split_off(header_end(&header).ok_or_else(bad_header)?);
@@ -124,7 +124,7 @@ mod tests {
             // The header is followed by a 16-byte nonce, one byte of data and a 16-byte tag.
             let end = file.len() - 16 - 1 - 16;
             assert_eq!(header_end(&file), Some(end));
-            assert!(end <= MAX_HEADER, "{end}");
+            assert!(end <= MAX_HEADER_BYTES, "{end}");
             assert_eq!(header_end(&file[..end - 1]), None);
             assert_eq!(header_end(&file[..end]), Some(end));
         }

@@ -113,14 +113,14 @@ pub(super) fn read_index(
     visit: &mut dyn FnMut(&[u8]) -> Option<()>,
 ) -> Option<()> {
     let frames = opened.table.frames();
-    let last_full_frame = frames.iter().rposition(|frame| frame.plain == FRAME_SIZE)? + 1;
+    let last_full_frame = frames.iter().rposition(|frame| frame.plain_size == FRAME_SIZE)? + 1;
     let mut reader = opened.packed_reader(Arc::new(u64::from(FRAME_SIZE).into())).ok()?;
 
     let packed = join_parts(last_full_frame, |number| {
         let (frame, preceding) = frames.get(..number)?.split_last()?;
-        let offset = preceding.iter().map(|frame| u64::from(frame.packed)).sum();
+        let offset = preceding.iter().map(|frame| u64::from(frame.compressed_size)).sum();
         reader.seek(SeekFrom::Start(offset)).ok()?;
-        let mut bytes = vec![0; frame.packed as usize];
+        let mut bytes = vec![0; frame.compressed_size as usize];
         reader.read_exact(&mut bytes).ok()?;
         Some(bytes)
     })?;

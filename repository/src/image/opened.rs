@@ -13,13 +13,13 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
-use super::age_file::{AgeFile, BadHeader, MAX_HEADER, copy_prefix, header_end};
-use super::pieces::Pieces;
-use crate::bridge::{self, joined};
+use super::age_file::{AgeFile, BadHeader, MAX_HEADER_BYTES, copy_prefix, header_end};
+use super::pieces::PieceChecksums;
+use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result};
 use crate::image::seek_table::{ExpectedLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
 use crate::keys::{FileKey, Identities, Recipients};
-use crate::store::fetch::Object;
+use crate::store::fetch::RangeReader;
 
 /// The size of one request at the end of the object. It fits the seek table of an 8 GiB database.
 const TAIL_READ_BYTES: u64 = 128 << 10;
@@ -63,7 +63,7 @@ impl OpenedImage {
             handle: handle.clone(),
             ends_with_digest: OnceLock::new(),
         };
-        let task = bridge::blocking(&handle, move || {
+        let task = bridge::spawn_blocking(&handle, move || {
             opened.table = opened.read_seek_table()?;
             Ok(opened)
         });
@@ -319,10 +319,10 @@ type PieceSlot = Arc<OnceCell<Bytes>>;
 /// cache.
 #[derive(Clone)]
 pub(crate) struct StoredBytes {
-    object: Object,
+    object: RangeReader,
     key: Arc<str>,
     /// The chunk checksums, or `None` if they are not available.
-    pieces: Option<Pieces>,
+    pieces: Option<PieceChecksums>,
     /// The cached chunks with their offsets, ordered from least to most recently used.
     cache: Arc<Mutex<VecDeque<(u64, PieceSlot)>>>,
     prefetch_enabled: Arc<AtomicBool>,
@@ -330,7 +330,7 @@ pub(crate) struct StoredBytes {
 
 impl StoredBytes {
     /// Wraps `object`. `key` identifies the snapshot data in errors.
-    pub(crate) fn new(object: Object, key: &str, pieces: Option<Pieces>) -> Self {
+    pub(crate) fn new(object: RangeReader, key: &str, pieces: Option<PieceChecksums>) -> Self {
         Self {
             object,
             key: key.into(),
@@ -354,7 +354,7 @@ impl StoredBytes {
     pub(crate) async fn fetch_around(&self, offset: u64, read_ahead: u64) -> Result<(u64, Bytes)> {
         let Some(pieces) = &self.pieces else {
             let end = offset.saturating_add(read_ahead).min(self.size());
-            return Ok((offset, self.object.range(offset..end).await?));
+            return Ok((offset, self.object.read_range(offset..end).await?));
         };
 
         let range = pieces.division().fetch_range_at(offset);
@@ -367,7 +367,7 @@ impl StoredBytes {
 
     /// Starts fetching the chunk after `range` if the two chunks before it are cached, which
     /// indicates a sequential scan.
-    fn prefetch(&self, pieces: &Pieces, range: &Range<u64>) {
+    fn prefetch(&self, pieces: &PieceChecksums, range: &Range<u64>) {
         let division = pieces.division();
         let is_cached = |start: &u64| self.lock_cache().iter().any(|(offset, _)| offset == start);
         let cached_predecessor = |start: u64| {
@@ -419,18 +419,18 @@ impl StoredBytes {
                         None => this.fetch_verified(&pieces, range).await,
                     }
                 });
-                async { joined(task.await) }
+                async { flatten_join_result(task.await) }
             })
             .buffered(concurrency)
             .boxed()
     }
 
     /// Fetches and verifies `range`, which is one chunk or the header and the first chunk.
-    async fn fetch_verified(&self, pieces: &Pieces, range: Range<u64>) -> Result<Bytes> {
-        let bytes = self.object.range(range.clone()).await?;
+    async fn fetch_verified(&self, pieces: &PieceChecksums, range: Range<u64>) -> Result<Bytes> {
+        let bytes = self.object.read_range(range.clone()).await?;
         let key = Arc::clone(&self.key);
         let pieces = pieces.clone();
-        let task = bridge::blocking(&Handle::current(), move || {
+        let task = bridge::spawn_blocking(&Handle::current(), move || {
             pieces.verify(&key, &range, &bytes)?;
             Ok(bytes)
         });
@@ -485,8 +485,8 @@ pub(crate) async fn read_header(stored: &StoredBytes, image: &Image) -> Result<B
         return Ok(Bytes::new());
     }
 
-    let (_, bytes) = stored.fetch_around(0, MAX_HEADER as u64).await?;
-    let prefix = bytes.get(..MAX_HEADER).unwrap_or(&bytes);
+    let (_, bytes) = stored.fetch_around(0, MAX_HEADER_BYTES as u64).await?;
+    let prefix = bytes.get(..MAX_HEADER_BYTES).unwrap_or(&bytes);
     let bad_header = || Error::damaged(&image.key, BadHeader.to_string());
     let end = header_end(prefix).ok_or_else(bad_header)?;
     // Copy the header, because a slice would keep the whole first chunk in memory.
@@ -495,7 +495,7 @@ pub(crate) async fn read_header(stored: &StoredBytes, image: &Image) -> Result<B
 
 /// Decrypts the file key in an age `header` with `identities`. `name` is the object key, for
 /// errors.
-pub(crate) async fn file_key(
+pub(crate) async fn decrypt_file_key(
     header: &Bytes,
     name: &str,
     encryption: &Encryption,
@@ -507,7 +507,7 @@ pub(crate) async fn file_key(
     let name = name.to_owned();
     let recipients = recipients.clone();
 
-    let task = bridge::blocking(&Handle::current(), move || {
+    let task = bridge::spawn_blocking(&Handle::current(), move || {
         identities.file_key(AgeFile::new(header, PLACEHOLDER_NONCE.as_slice()), &name, &recipients)
     });
     task.join().await
@@ -515,26 +515,27 @@ pub(crate) async fn file_key(
 
 /// Creates an age header that encrypts the file key `key` to `recipients`. May block, because it
 /// runs age plugins.
-pub(crate) fn header_for(recipients: &Recipients, key: &FileKey) -> Result<Bytes> {
+pub(crate) fn build_header(recipients: &Recipients, key: &FileKey) -> Result<Bytes> {
     let to_error = |error| Error::from_io("the age header", error);
     let bad_header = || Error::Encrypt { reason: BadHeader.to_string() };
 
-    let writer = recipients.encryptor_of(key)?.wrap_output(Vec::new()).map_err(to_error)?;
+    let writer =
+        recipients.encryptor_with_file_key(key)?.wrap_output(Vec::new()).map_err(to_error)?;
     let mut header = writer.finish().map_err(to_error)?;
-    let end = header_end(&header).filter(|end| *end <= MAX_HEADER).ok_or_else(bad_header)?;
+    let end = header_end(&header).filter(|end| *end <= MAX_HEADER_BYTES).ok_or_else(bad_header)?;
     header.truncate(end);
 
     // Replace the MAC with one that is computed from `key`.
     header.truncate(mac_input(&header).ok_or_else(bad_header)?.len());
-    let mac_suffix = format!(" {}\n", key.mac(&header));
+    let mac_suffix = format!(" {}\n", key.header_mac(&header));
     header.extend_from_slice(mac_suffix.as_bytes());
     Ok(header.into())
 }
 
 /// Returns `true` if the MAC of `header` was computed with the file key `key`.
-pub(crate) fn is_made_with(header: &[u8], key: &FileKey) -> bool {
+pub(crate) fn has_valid_mac(header: &[u8], key: &FileKey) -> bool {
     mac_input(header).is_some_and(|covered| {
-        header.get(covered.len()..) == Some(format!(" {}\n", key.mac(covered)).as_bytes())
+        header.get(covered.len()..) == Some(format!(" {}\n", key.header_mac(covered)).as_bytes())
     })
 }
 
@@ -573,10 +574,10 @@ mod tests {
             )
         };
         let file_key = decrypt_file_key(&old, header).unwrap();
-        assert!(is_made_with(header, &file_key));
+        assert!(has_valid_mac(header, &file_key));
         assert!(matches!(decrypt_file_key(&new, header), Err(Error::WrongIdentity { .. })));
-        let new_header = header_for(&recipients(&new).unwrap(), &file_key).unwrap();
-        assert!(is_made_with(&new_header, &file_key));
+        let new_header = build_header(&recipients(&new).unwrap(), &file_key).unwrap();
+        assert!(has_valid_mac(&new_header, &file_key));
         assert_eq!(header_end(&new_header), Some(new_header.len()));
 
         let rewrapped = [&new_header, payload].concat();
@@ -588,8 +589,8 @@ mod tests {
 
         let mut forged = new_header.to_vec();
         forged[30] ^= 1;
-        assert!(!is_made_with(&forged, &file_key));
+        assert!(!has_valid_mac(&forged, &file_key));
         assert!(decrypt_file_key(&new, &forged).is_err());
-        assert!(!is_made_with(b"", &file_key) && !is_made_with(b"\n--- ", &file_key));
+        assert!(!has_valid_mac(b"", &file_key) && !has_valid_mac(b"\n--- ", &file_key));
     }
 }

@@ -12,7 +12,7 @@ use etcdr_schemas::manifest::{Image, PieceList};
 use etcdr_schemas::{RunningSha256, Sha256Digest};
 
 use crate::error::{Error, Result};
-use crate::image::age_file::{BadHeader, MAX_HEADER, header_end};
+use crate::image::age_file::{BadHeader, MAX_HEADER_BYTES, header_end};
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
 const PIECE_BYTES: u32 = 4 << 20;
@@ -26,16 +26,16 @@ const MAX_PIECES: u64 = 1 << 21;
 
 /// The division of stored snapshot data into an optional age header and chunks of a fixed size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Division {
+pub(crate) struct PieceLayout {
     /// The size of the age header in bytes, or 0 if the data is not encrypted.
     header_size: u64,
     piece_size: u32,
     stored_size: u64,
 }
 
-impl Division {
+impl PieceLayout {
     /// Returns the chunk layout that a manifest specifies, after validating it.
-    pub(crate) fn of(image: &Image, list: &PieceList) -> Result<Self> {
+    pub(crate) fn from_manifest(image: &Image, list: &PieceList) -> Result<Self> {
         let &PieceList { header_size, piece_size, .. } = list;
         let division = Self { header_size, piece_size, stored_size: image.stored_size };
         let fail = |reason: &str| {
@@ -46,9 +46,10 @@ impl Division {
         {
             return fail("the header size in the manifest is inconsistent with the snapshot data");
         }
-        if header_size > MAX_HEADER as u64 {
+        if header_size > MAX_HEADER_BYTES as u64 {
             return fail(&format!(
-                "the header size ({header_size} bytes) exceeds the limit of {MAX_HEADER} bytes"
+                "the header size ({header_size} bytes) exceeds the limit of \
+                 {MAX_HEADER_BYTES} bytes"
             ));
         }
         if !SUPPORTED_PIECE_SIZES.contains(&piece_size) || division.piece_count() > MAX_PIECES {
@@ -119,15 +120,15 @@ impl Division {
 
 /// The chunk layout of snapshot data and the checksum of each chunk. Cloning is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pieces {
-    division: Division,
+pub(crate) struct PieceChecksums {
+    division: PieceLayout,
     digests: Arc<[Sha256Digest]>,
 }
 
-impl Pieces {
+impl PieceChecksums {
     /// Verifies the checksum list `text` against the manifest, and parses it.
     pub(crate) fn parse(image: &Image, list: &PieceList, text: &[u8]) -> Result<Self> {
-        let division = Division::of(image, list)?;
+        let division = PieceLayout::from_manifest(image, list)?;
         let found = Sha256Digest::of(text);
         if found != list.sha256 {
             return Err(Error::DigestMismatch {
@@ -158,7 +159,7 @@ impl Pieces {
     pub(crate) fn to_text(&self) -> Vec<u8> {
         let mut text = String::new();
         for (piece, digest) in
-            self.division.consecutive_ranges(Division::piece_at).zip(self.digests.iter())
+            self.division.consecutive_ranges(PieceLayout::piece_at).zip(self.digests.iter())
         {
             // Writing to a string never fails.
             let _ = match piece.start.checked_sub(self.division.header_size) {
@@ -173,7 +174,7 @@ impl Pieces {
     }
 
     /// Returns the manifest's reference to the checksum list `text`, which is stored at `key`.
-    pub(crate) fn listed(&self, key: String, text: &[u8]) -> PieceList {
+    pub(crate) fn to_piece_list(&self, key: String, text: &[u8]) -> PieceList {
         PieceList {
             key,
             size: text.len() as u64,
@@ -184,14 +185,14 @@ impl Pieces {
     }
 
     /// Returns the chunk layout.
-    pub(crate) const fn division(&self) -> Division {
+    pub(crate) const fn division(&self) -> PieceLayout {
         self.division
     }
 
     /// Returns `true` if both objects have identical bytes after their age headers.
-    pub(crate) fn same_payload(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_payload(&self, other: &Self) -> bool {
         let payload = |pieces: &Self| {
-            let Division { header_size, piece_size, stored_size } = pieces.division;
+            let PieceLayout { header_size, piece_size, stored_size } = pieces.division;
             let digests = pieces.digests.get(usize::from(header_size > 0)..).map(<[_]>::to_vec);
             (stored_size.saturating_sub(header_size), piece_size, digests)
         };
@@ -232,7 +233,7 @@ impl Pieces {
 pub(crate) struct PieceHasher {
     /// The bytes received while the age header is incomplete, or `None` after the header.
     header: Option<Vec<u8>>,
-    division: Division,
+    division: PieceLayout,
     current_hasher: RunningSha256,
     current_piece_bytes: u32,
     digests: Vec<Sha256Digest>,
@@ -243,7 +244,7 @@ impl PieceHasher {
     pub(crate) fn new(encrypted: bool) -> Self {
         Self {
             header: encrypted.then(Vec::new),
-            division: Division { header_size: 0, piece_size: PIECE_BYTES, stored_size: 0 },
+            division: PieceLayout { header_size: 0, piece_size: PIECE_BYTES, stored_size: 0 },
             current_hasher: RunningSha256::new(),
             current_piece_bytes: 0,
             digests: Vec::new(),
@@ -260,7 +261,7 @@ impl PieceHasher {
 
         header.extend_from_slice(bytes);
         let end = header_end(header);
-        if end.unwrap_or(header.len()) > MAX_HEADER {
+        if end.unwrap_or(header.len()) > MAX_HEADER_BYTES {
             return Err(BadHeader);
         }
         if let Some(end) = end {
@@ -292,14 +293,14 @@ impl PieceHasher {
     }
 
     /// Returns the checksums of all chunks. Fails if the header is incomplete.
-    pub(crate) fn finish(mut self) -> Result<Pieces, BadHeader> {
+    pub(crate) fn finish(mut self) -> Result<PieceChecksums, BadHeader> {
         if self.header.is_some() {
             return Err(BadHeader);
         }
         if self.current_piece_bytes > 0 {
             self.end_piece();
         }
-        Ok(Pieces { division: self.division, digests: self.digests.into() })
+        Ok(PieceChecksums { division: self.division, digests: self.digests.into() })
     }
 }
 
@@ -324,7 +325,7 @@ mod tests {
         }
     }
 
-    fn hash_in_steps(stored: &[u8], encrypted: bool, step: usize) -> Pieces {
+    fn hash_in_steps(stored: &[u8], encrypted: bool, step: usize) -> PieceChecksums {
         let mut hasher = PieceHasher::new(encrypted);
         stored.chunks(step).for_each(|chunk| hasher.update(chunk).unwrap());
         hasher.finish().unwrap()
@@ -347,9 +348,9 @@ mod tests {
                 assert_eq!(pieces, hash_in_steps(&stored, encrypted, stored.len()));
 
                 let text = pieces.to_text();
-                let list = pieces.listed("l".into(), &text);
+                let list = pieces.to_piece_list("l".into(), &text);
                 let image = manifest_image(&stored, encrypted);
-                assert_eq!(Pieces::parse(&image, &list, &text).unwrap(), pieces);
+                assert_eq!(PieceChecksums::parse(&image, &list, &text).unwrap(), pieces);
 
                 let mut offset = 0;
                 for range in pieces.division().fetch_ranges() {
@@ -379,7 +380,7 @@ mod tests {
         let stored = stored_bytes(true, 5 << 20);
         let pieces = hash_in_steps(&stored, true, 1 << 20);
         let text = pieces.to_text();
-        let valid_list = pieces.listed("l".into(), &text);
+        let valid_list = pieces.to_piece_list("l".into(), &text);
         let image = manifest_image(&stored, true);
 
         let corruptions: [fn(&mut PieceList); 9] = [
@@ -388,7 +389,7 @@ mod tests {
             |list| list.header_size = 0,
             |list| list.header_size += 1,
             |list| list.header_size = u64::MAX,
-            |list| list.header_size = MAX_HEADER as u64 + 1,
+            |list| list.header_size = MAX_HEADER_BYTES as u64 + 1,
             |list| list.piece_size = 0,
             |list| list.piece_size = 1,
             |list| list.piece_size = u32::MAX,
@@ -397,23 +398,23 @@ mod tests {
             let mut list = valid_list.clone();
             corrupt_list(&mut list);
             // A header size that is off by one is detected later, when the header is verified.
-            let is_rejected = Pieces::parse(&image, &list, &text).is_err();
+            let is_rejected = PieceChecksums::parse(&image, &list, &text).is_err();
             assert_eq!(is_rejected, number != 3, "lie {number}");
         }
 
         let huge = Image { stored_size: u64::MAX, ..image.clone() };
-        assert!(Division::of(&huge, &valid_list).is_err());
+        assert!(PieceLayout::from_manifest(&huge, &valid_list).is_err());
         for offset in 0..text.len() {
             let mut corrupt = text.clone();
             corrupt[offset] ^= 1;
-            assert!(Pieces::parse(&image, &valid_list, &corrupt).is_err(), "byte {offset}");
+            assert!(PieceChecksums::parse(&image, &valid_list, &corrupt).is_err(), "byte {offset}");
             // Outside the checksums, a change is detected even if the manifest's hash matches.
             let matching_list =
                 PieceList { sha256: Sha256Digest::of(&corrupt), ..valid_list.clone() };
             // The first line is for the header, and is shorter than the others.
             let is_in_checksum = offset.checked_sub(73).map_or(offset, |offset| offset % 80) < 64;
             assert!(
-                is_in_checksum || Pieces::parse(&image, &matching_list, &corrupt).is_err(),
+                is_in_checksum || PieceChecksums::parse(&image, &matching_list, &corrupt).is_err(),
                 "byte {offset}"
             );
         }
@@ -423,7 +424,7 @@ mod tests {
     fn unterminated_header_is_rejected_with_bounded_memory() {
         let mut hasher = PieceHasher::new(true);
         let accepted = (0..1000).take_while(|_| hasher.update(&[b'x'; 10_000]).is_ok()).count();
-        assert!(accepted * 10_000 <= MAX_HEADER, "{accepted}");
+        assert!(accepted * 10_000 <= MAX_HEADER_BYTES, "{accepted}");
 
         let mut truncated = PieceHasher::new(true);
         truncated.update(&HEADER[..HEADER.len() - 1]).unwrap();

@@ -56,7 +56,7 @@ pub(crate) fn start<I: Send + 'static, O: Send + 'static>(
         let queue = Arc::clone(&queue);
         let factory = Arc::clone(factory);
         // The task is not joined. The collector detects a dead worker by its missing result.
-        let _detached = bridge::blocking(handle, move || {
+        let _detached = bridge::spawn_blocking(handle, move || {
             run_worker(&queue, &factory);
             Ok(())
         });
@@ -135,11 +135,11 @@ mod tests {
     async fn results_keep_their_order() {
         let handle = Handle::current();
         let (submitter, collector) = start(&handle, 3, 3, &doubling_worker());
-        let producer = bridge::blocking(&handle, move || {
+        let producer = bridge::spawn_blocking(&handle, move || {
             (100..300).try_for_each(|item| submitter.submit(item))?;
             submitter.finish()
         });
-        let consumer = bridge::blocking(&handle, move || {
+        let consumer = bridge::spawn_blocking(&handle, move || {
             let mut results = Vec::new();
             while let Some(item) = collector.next()? {
                 results.push(item);
@@ -156,13 +156,13 @@ mod tests {
     async fn errors_arrive_in_order_and_dropped_submitter_is_an_error() {
         let handle = Handle::current();
         let (submitter, collector) = start(&handle, 2, 2, &doubling_worker());
-        let producer = bridge::blocking(&handle, move || {
+        let producer = bridge::spawn_blocking(&handle, move || {
             submitter.submit(1)?;
             submitter.submit(77)?;
             drop(submitter);
             Ok(())
         });
-        let consumer = bridge::blocking(&handle, move || {
+        let consumer = bridge::spawn_blocking(&handle, move || {
             assert_eq!(collector.next().unwrap(), Some(2));
             assert!(collector.next().is_err());
             assert!(matches!(collector.next(), Err(Error::Stopped)));

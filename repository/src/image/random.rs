@@ -90,7 +90,7 @@ impl RandomImage {
         let mut offset = 0u64;
         for frame in opened.table.frames() {
             frame_offsets.push(offset);
-            offset = offset.saturating_add(u64::from(frame.packed));
+            offset = offset.saturating_add(u64::from(frame.compressed_size));
         }
 
         Self {
@@ -164,7 +164,7 @@ impl RandomImage {
         let key = &self.opened.image.key;
         let to_error = |error| Error::from_io(key, error);
         let missing_frame = || Error::damaged(key, format!("frame {index} is missing"));
-        let &Frame { packed, plain } =
+        let &Frame { compressed_size: packed, plain_size: plain } =
             self.opened.table.frames().get(index).ok_or_else(missing_frame)?;
         let &start = self.frame_offsets.get(index).ok_or_else(missing_frame)?;
 

@@ -22,7 +22,7 @@ use crate::buffers::BufferPool;
 use crate::error::{BoxError, Error, Result};
 use crate::image::age_file::BadHeader;
 use crate::image::index::IndexWriter;
-use crate::image::pieces::{PieceHasher, Pieces};
+use crate::image::pieces::{PieceChecksums, PieceHasher};
 use crate::image::pool::{self, Collector, Submitter, WorkerFactory};
 use crate::image::seek_table::{FRAME_SIZE, Frame, SECTION_BYTES, SectionStates, SeekTable};
 use crate::store::upload::Sink;
@@ -135,10 +135,10 @@ impl FrameBuffers {
 
 /// The size and checksums of a stored object, after compression and encryption.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Sealed {
+pub(crate) struct StoredChecksums {
     pub(crate) stored_size: u64,
     pub(crate) stored_sha256: Sha256Digest,
-    pub(crate) pieces: Pieces,
+    pub(crate) pieces: PieceChecksums,
 }
 
 /// The input channel and the tasks of a running pipeline.
@@ -147,7 +147,7 @@ pub(crate) struct Pipeline<T> {
     /// The task that runs the tap. It returns the tap and the uncompressed size in bytes.
     pub(crate) tap_task: BlockingTask<(T, u64)>,
     /// The task that encrypts, hashes and writes the compressed frames.
-    pub(crate) seal_task: BlockingTask<Sealed>,
+    pub(crate) seal_task: BlockingTask<StoredChecksums>,
 }
 
 /// Starts the pipeline, which writes its output to `sink`.
@@ -161,8 +161,8 @@ pub(crate) fn start<T: Tap, S: Sink + Send + 'static>(
     let (submitter, collector) = pool::start(handle, setup.workers, setup.workers, &setup.compress);
 
     let packed_buffers = setup.buffers.packed;
-    let tap_task = bridge::blocking(handle, move || tap_stage(frames, tap, submitter));
-    let seal_task = bridge::blocking(handle, move || {
+    let tap_task = bridge::spawn_blocking(handle, move || tap_stage(frames, tap, submitter));
+    let seal_task = bridge::spawn_blocking(handle, move || {
         seal_stage(&collector, setup.encryptor, sink, &packed_buffers)
     });
     Pipeline { input, tap_task, seal_task }
@@ -250,7 +250,7 @@ fn seal_stage<S: Sink>(
     encryptor: Option<Encryptor>,
     sink: S,
     buffers: &BufferPool,
-) -> Result<Sealed> {
+) -> Result<StoredChecksums> {
     let to_error = |error| Error::from_io("the snapshot data", error);
     let sink = HashingWriter::new(sink, encryptor.is_some());
     let mut writer = EncryptionLayer::open(encryptor, sink).map_err(to_error)?;
@@ -275,7 +275,7 @@ fn seal_stage<S: Sink>(
         }
 
         let size = u32::try_from(skippable.len() + packed.bytes.len()).map_err(|_| too_large())?;
-        if !table.push(Frame { packed: size, plain: packed.plain }) {
+        if !table.push(Frame { compressed_size: size, plain_size: packed.plain }) {
             return Err(too_large());
         }
 
@@ -338,12 +338,12 @@ impl<S: Sink> HashingWriter<S> {
     }
 
     /// Closes the inner sink, and returns the size and checksums of the written data.
-    pub(crate) fn close(self) -> Result<Sealed> {
+    pub(crate) fn close(self) -> Result<StoredChecksums> {
         let stored_size = self.size;
         let stored_sha256 = self.hasher.finish();
         let pieces = self.pieces.finish().map_err(bad_header_error)?;
         self.inner.close()?;
-        Ok(Sealed { stored_size, stored_sha256, pieces })
+        Ok(StoredChecksums { stored_size, stored_sha256, pieces })
     }
 }
 
@@ -436,7 +436,7 @@ mod tests {
         sink: FailingSink,
         fail_at_frame: usize,
         encryptor: Option<Encryptor>,
-    ) -> Result<Sealed> {
+    ) -> Result<StoredChecksums> {
         let buffers = FrameBuffers::new(2);
         let factory = zstd_worker_factory(1, buffers.clone());
         let frames = Arc::new(Mutex::new(0));

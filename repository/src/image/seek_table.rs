@@ -38,9 +38,9 @@ const MAX_FRAMES: u32 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Frame {
     /// The compressed size in bytes, including any skippable frames that precede the data.
-    pub(crate) packed: u32,
+    pub(crate) compressed_size: u32,
     /// The uncompressed size in bytes.
-    pub(crate) plain: u32,
+    pub(crate) plain_size: u32,
 }
 
 /// The sizes of all frames, in order. The table is built while writing and validated while reading.
@@ -85,8 +85,8 @@ impl SeekTable {
         bytes.extend(SKIPPABLE_MAGIC.to_le_bytes());
         bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
         for frame in &self.0 {
-            bytes.extend(frame.packed.to_le_bytes());
-            bytes.extend(frame.plain.to_le_bytes());
+            bytes.extend(frame.compressed_size.to_le_bytes());
+            bytes.extend(frame.plain_size.to_le_bytes());
         }
         bytes.extend(count.to_le_bytes());
         bytes.push(0);
@@ -140,11 +140,13 @@ impl SeekTable {
         let entries = bytes.get(8..bytes.len().saturating_sub(9)).unwrap_or_default();
         let frames: Vec<Frame> = entries
             .chunks_exact(8)
-            .filter_map(|entry| Some(Frame { packed: u32_at(entry, 0)?, plain: u32_at(entry, 4)? }))
+            .filter_map(|entry| {
+                Some(Frame { compressed_size: u32_at(entry, 0)?, plain_size: u32_at(entry, 4)? })
+            })
             .collect();
 
-        let packed: u64 = frames.iter().map(|frame| u64::from(frame.packed)).sum();
-        let plain: u64 = frames.iter().map(|frame| u64::from(frame.plain)).sum();
+        let packed: u64 = frames.iter().map(|frame| u64::from(frame.compressed_size)).sum();
+        let plain: u64 = frames.iter().map(|frame| u64::from(frame.plain_size)).sum();
         if packed.checked_add(bytes.len() as u64) != Some(expected.packed_size) {
             return fail("the compressed frame sizes do not add up to the stored size");
         }
@@ -167,10 +169,10 @@ impl Frame {
     /// Returns `true` if the uncompressed size is in the given range and zstd could have produced
     /// the compressed size.
     fn has_valid_sizes(self, min_plain: u32, max_plain: u32) -> bool {
-        let max_packed = zstd::zstd_safe::compress_bound(self.plain as usize);
-        (min_plain..=max_plain).contains(&self.plain)
-            && self.packed > 0
-            && self.packed as usize <= max_packed
+        let max_packed = zstd::zstd_safe::compress_bound(self.plain_size as usize);
+        (min_plain..=max_plain).contains(&self.plain_size)
+            && self.compressed_size > 0
+            && self.compressed_size as usize <= max_packed
     }
 }
 
@@ -240,7 +242,7 @@ impl SectionStates {
         }
 
         let sections = from_fn(|index| &frame[index * SECTION_BYTES..][..SECTION_BYTES]);
-        let end_states = Sha256State::after_each(self.0, sections);
+        let end_states = Sha256State::advance_sections(self.0, sections);
         let [before, ref stored @ ..] = self.0;
         let [ref computed @ .., after] = end_states;
         (stored == computed).then_some(HashedFrame { before, after })
@@ -264,8 +266,8 @@ impl HashedFrame {
 mod tests {
     use super::*;
 
-    const FULL_FRAME: Frame = Frame { packed: 100, plain: 1000 };
-    const LAST_FRAME: Frame = Frame { packed: 50, plain: 10 };
+    const FULL_FRAME: Frame = Frame { compressed_size: 100, plain_size: 1000 };
+    const LAST_FRAME: Frame = Frame { compressed_size: 50, plain_size: 10 };
 
     fn table() -> SeekTable {
         SeekTable(vec![FULL_FRAME, FULL_FRAME, LAST_FRAME])
@@ -304,22 +306,25 @@ mod tests {
     #[test]
     fn invalid_frame_sizes_are_rejected_even_if_totals_match() {
         let bomb = SeekTable(vec![
-            Frame { packed: 100, plain: 2000 },
-            Frame { packed: 100, plain: 0 },
+            Frame { compressed_size: 100, plain_size: 2000 },
+            Frame { compressed_size: 100, plain_size: 0 },
             LAST_FRAME,
         ]);
         assert!(SeekTable::parse(&bomb.encode(), expected()).is_err());
 
         let uneven = SeekTable(vec![
-            Frame { packed: 199, plain: 1000 },
-            Frame { packed: 1, plain: 1000 },
+            Frame { compressed_size: 199, plain_size: 1000 },
+            Frame { compressed_size: 1, plain_size: 1000 },
             LAST_FRAME,
         ]);
         assert!(SeekTable::parse(&uneven.encode(), expected()).is_ok());
 
         let larger_layout = ExpectedLayout { packed_size: 5050 + 41, ..expected() };
-        let oversized =
-            SeekTable(vec![Frame { packed: 4900, plain: 1000 }, FULL_FRAME, LAST_FRAME]);
+        let oversized = SeekTable(vec![
+            Frame { compressed_size: 4900, plain_size: 1000 },
+            FULL_FRAME,
+            LAST_FRAME,
+        ]);
         assert!(SeekTable::parse(&oversized.encode(), larger_layout).is_err());
     }
 

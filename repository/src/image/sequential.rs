@@ -46,13 +46,13 @@ pub(crate) fn start_reading(opened: &Arc<OpenedImage>) -> PlainChunks {
 
     let image_for_split = Arc::clone(opened);
     let plain_buffers = buffers.plain.clone();
-    let _detached = bridge::blocking(&opened.handle, move || {
+    let _detached = bridge::spawn_blocking(&opened.handle, move || {
         split_stage(&image_for_split, submitter, &buffers.packed);
         Ok(())
     });
 
     let image_for_output = Arc::clone(opened);
-    let _detached = bridge::blocking(&opened.handle, move || {
+    let _detached = bridge::spawn_blocking(&opened.handle, move || {
         output_stage(&image_for_output, &collector, &sender, &plain_buffers);
         Ok(())
     });
@@ -134,7 +134,7 @@ fn split_frames(
     io::copy(&mut (&mut reader).take(header.len() as u64), &mut io::sink()).map_err(to_error)?;
     let mut packed = PackedReader::open(&opened.image, &opened.identities, header, reader)?;
 
-    for &Frame { packed: size, plain } in opened.table.frames() {
+    for &Frame { compressed_size: size, plain_size: plain } in opened.table.frames() {
         let mut bytes = buffers.take(size as usize);
         let bytes_read =
             (&mut packed).take(size.into()).read_to_end(&mut bytes).map_err(to_error)?;

@@ -317,7 +317,7 @@ mod tests {
 
     use super::*;
     use crate::store::upload::PartSize;
-    use crate::store::upload::{Part, parts};
+    use crate::store::upload::{Part, part_channel};
 
     const TOTAL_BYTES: usize = 9 << 20;
 
@@ -338,7 +338,7 @@ mod tests {
         disk_space_left: u64,
     ) -> (Duration, Vec<u8>) {
         let runtime = Runtime::new().unwrap();
-        let (writer, mut reader) = parts(PartSize::REMOTE);
+        let (writer, mut reader) = part_channel(PartSize::REMOTE);
         let (mut spool, spool_reader) = writer_and_reader(file, size);
         spool.0.disk_space_left.store(disk_space_left, Ordering::Relaxed);
 
@@ -424,7 +424,7 @@ mod tests {
     #[test]
     fn dropping_one_end_stops_the_other() {
         let (writer, reader) = writer_and_reader(spool_file(), 1 << 20);
-        let (parts_writer, _parts) = parts(PartSize::REMOTE);
+        let (parts_writer, _parts) = part_channel(PartSize::REMOTE);
         drop(writer);
         assert!(matches!(reader.drain(parts_writer), Err(Error::Stopped)));
 

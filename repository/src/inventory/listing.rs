@@ -11,12 +11,12 @@ use object_store::ObjectMeta;
 use object_store::path::Path;
 
 use crate::cache::Stamp;
-use crate::catalog::{Listing, Shown};
+use crate::catalog::{Listing, ManifestStamps};
 use crate::error::{Error, Result, StoreFault};
 use crate::layout::{self, AuditReportName, KeyKind};
-use crate::newest::Taken;
+use crate::newest::SnapshotTime;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
-use crate::store::retry::retried;
+use crate::store::retry::with_retries;
 
 /// The maximum number of objects of each kind in a listing, such as manifests or reports. At about
 /// 300 bytes per object, 100,000 snapshots need less than 100 MiB of memory.
@@ -42,7 +42,7 @@ pub struct ClusterObjects {
     /// The time at which each manifest was written, according to the storage backend's clock.
     pub stored_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The version stamps of each manifest and its signature.
-    pub shown: BTreeMap<SnapshotId, Shown>,
+    pub shown: BTreeMap<SnapshotId, ManifestStamps>,
     /// The manifest signatures.
     pub signatures: BTreeMap<SnapshotId, StoredObject>,
     /// The snapshot data objects by key, including those under a staging key.
@@ -108,11 +108,10 @@ impl ClusterObjects {
 
         let mut bytes = ImageBytes::default();
         for (key, image) in &self.images {
-            let has_manifest = match layout::image_of(key) {
+            let has_manifest = match layout::parse_image_id(key) {
                 Some(id) => ids.contains(&id),
-                None => {
-                    layout::part_of(key).is_some_and(|staging_id| staging_ids.contains(&staging_id))
-                }
+                None => layout::parse_staging_id(key)
+                    .is_some_and(|staging_id| staging_ids.contains(&staging_id)),
             };
             if has_manifest {
                 bytes.listed = bytes.listed.saturating_add(image.size);
@@ -131,7 +130,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list_objects(&self, cluster: &ClusterName) -> Result<ClusterObjects> {
-        retried(&self.patience, || list_cluster_objects(self, cluster)).await
+        with_retries(&self.patience, || list_cluster_objects(self, cluster)).await
     }
 
     /// Returns up to [`MAX_UNKNOWN_KEYS`] unexpected objects in the repository root, and
@@ -140,7 +139,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the listing fails.
     pub async fn unknown_root_keys(&self) -> Result<Vec<String>> {
-        let listed = self.folder(None).await?;
+        let listed = self.list_directory(None).await?;
         let objects = listed.objects.into_iter().map(|object| object.location.to_string());
         let prefixes = listed.common_prefixes.into_iter().map(|prefix| prefix.to_string());
         let objects =
@@ -200,7 +199,7 @@ async fn list_cluster_objects(
     cluster: &ClusterName,
 ) -> Result<ClusterObjects> {
     let prefix = layout::cluster(cluster);
-    let mut entries = repository.under(&prefix);
+    let mut entries = repository.list_prefix(&prefix);
     let mut objects = ClusterObjects::default();
     while let Some(entry) = entries.next().await {
         let entry = entry?;
@@ -238,11 +237,11 @@ fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &Objec
         KeyKind::Manifest(id) => {
             objects.ids.push(id);
             objects.stored_at.insert(id, object.modified);
-            objects.shown.entry(id).or_default().manifest = Some(Stamp::of(entry));
+            objects.shown.entry(id).or_default().manifest = Some(Stamp::from_metadata(entry));
         }
         KeyKind::Signature(id) => {
             objects.signatures.insert(id, object);
-            objects.shown.entry(id).or_default().signature = Some(Stamp::of(entry));
+            objects.shown.entry(id).or_default().signature = Some(Stamp::from_metadata(entry));
         }
         KeyKind::Image => drop(objects.images.insert(entry.location.as_ref().into(), object)),
         KeyKind::Pieces(id) => drop(objects.pieces.insert(id, object)),
@@ -389,10 +388,10 @@ impl ManifestEntry {
         id: &SnapshotId,
         stored_at: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
-    ) -> Taken {
+    ) -> SnapshotTime {
         match self.kind {
-            ImageKind::Full => Taken::captured(id, stored_at, now),
-            ImageKind::Imported => Taken::imported(self.taken_at, now),
+            ImageKind::Full => SnapshotTime::captured(id, stored_at, now),
+            ImageKind::Imported => SnapshotTime::imported(self.taken_at, now),
         }
     }
 }
@@ -407,13 +406,14 @@ impl Repository {
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
-        stamps: Shown,
+        stamps: ManifestStamps,
     ) -> Result<Option<ExaminedManifest>> {
-        let bytes = match self.manifest_bytes_shown(cluster, id, stamps).await {
+        let bytes = match self.manifest_bytes_with_stamps(cluster, id, stamps).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
             other => other?,
         };
-        let signature = match self.signature(cluster, id, &bytes, Some(stamps)).await {
+        let signature = match self.check_manifest_signature(cluster, id, &bytes, Some(stamps)).await
+        {
             Err(error) if error.store_fault().is_some() => return Err(error),
             other => other,
         };
@@ -421,10 +421,12 @@ impl Repository {
         let sha256 = Sha256Digest::of(&bytes);
         let manifest = Manifest::from_json(&bytes);
         let signature = match (signature, &manifest) {
-            (Ok(state), Ok(manifest)) => match self.check_home(cluster, id, manifest).await {
-                Err(error) if error.store_fault().is_some() => return Err(error),
-                origin_check => origin_check.map(|()| state),
-            },
+            (Ok(state), Ok(manifest)) => {
+                match self.check_manifest_origin(cluster, id, manifest).await {
+                    Err(error) if error.store_fault().is_some() => return Err(error),
+                    origin_check => origin_check.map(|()| state),
+                }
+            }
             (signature, _) => signature,
         };
         Ok(Some(ExaminedManifest { sha256, signature, manifest }))

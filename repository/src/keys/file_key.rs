@@ -24,7 +24,7 @@ impl FileKey {
 
     /// Computes the base64-encoded MAC that ends an age header. `header` is the header up to and
     /// including `---` (age-encryption.org/v1, "Header MAC").
-    pub(crate) fn mac(&self, header: &[u8]) -> String {
+    pub(crate) fn header_mac(&self, header: &[u8]) -> String {
         let key = hkdf(&[], b"header", self.0.expose_secret());
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
         STANDARD_NO_PAD.encode(hmac::sign(&key, header))

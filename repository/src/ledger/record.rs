@@ -17,7 +17,7 @@ use crate::inventory::Inventory;
 use crate::layout;
 use crate::repository::Repository;
 use crate::sign::Subject;
-use crate::store::objects::Proven;
+use crate::store::objects::VerifiedWrite;
 
 /// The snapshots whose deletion has been logged, with their manifest checksums. A manifest may be
 /// deleted only if it is in this set and its checksum still matches.
@@ -26,7 +26,7 @@ pub struct RecordedDeletions(BTreeMap<SnapshotId, Sha256Digest>);
 
 impl RecordedDeletions {
     /// Returns `true` if the deletion of exactly this manifest has been logged.
-    pub(crate) fn has(&self, id: &SnapshotId, manifest: &[u8]) -> bool {
+    pub(crate) fn contains(&self, id: &SnapshotId, manifest: &[u8]) -> bool {
         self.0.get(id) == Some(&Sha256Digest::of(manifest))
     }
 }
@@ -89,7 +89,7 @@ impl Repository {
         // Write the log before any manifest is deleted. An interrupted run then leaves harmless
         // entries for existing manifests, rather than an unexplained gap.
         for entries in new_entries.chunks(MAX_ENTRIES) {
-            if self.write_page(cluster, (entries, &[]), now).await?.is_some() {
+            if self.write_ledger_page(cluster, (entries, &[]), now).await?.is_some() {
                 recorded.0.extend(entries.iter().map(|entry| (entry.id, entry.manifest_sha256)));
             }
         }
@@ -125,7 +125,7 @@ impl Repository {
     ///
     /// The key includes part of the page's checksum. Different pages from the same second therefore
     /// get different keys, and identical pages get the same key.
-    pub(crate) async fn write_page(
+    pub(crate) async fn write_ledger_page(
         &self,
         cluster: &ClusterName,
         (snapshots, changes): (&[LedgerEntry], &[LedgerChanges]),
@@ -159,7 +159,7 @@ impl Repository {
 }
 
 /// Converts the result of a conditional write into `false` if the storage backend refused it.
-fn is_written(created: Result<Proven>) -> Result<bool> {
+fn is_written(created: Result<VerifiedWrite>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),
         // Some backends report a conflict when a policy denies the write.
@@ -282,13 +282,13 @@ impl Repository {
     ) -> Result<bool> {
         let reader = match (&self.public_key, &self.signer) {
             // Ignore unsigned pages, as readers that use the signer's public key will.
-            (None, Some(signer)) => self.clone().with_public_key(signer.public()?),
+            (None, Some(signer)) => self.clone().with_public_key(signer.public_key()?),
             _ => self.clone(),
         };
 
         let gaps = reader.ledger(cluster).await?.missing_entries(origin, present, incoming, now);
         for entries in gaps.chunks(MAX_ENTRIES) {
-            let written = self.write_page(cluster, (entries, &[]), now).await?;
+            let written = self.write_ledger_page(cluster, (entries, &[]), now).await?;
             if written.is_none() || self.deletes_unsigned() {
                 return Ok(false);
             }

@@ -12,13 +12,13 @@ use object_store::path::Path;
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 
 use super::Repository;
-use crate::error::WRITE;
+use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
 use crate::layout;
-use crate::sign::{MAX_TEXT, PublicKey, SigningKey, Subject};
+use crate::sign::{MAX_MINISIGN_FILE_BYTES, PublicKey, SigningKey, Subject};
 use crate::store::objects::{WriteCondition, create, put, read_small};
-use crate::store::retry::{Patience, in_time, retried};
+use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
 
 /// The result of verifying the signature of `etcdr.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the signature cannot be read.
     pub async fn info_signature(&self, signer: Option<&SigningKey>) -> Result<InfoSignature> {
-        let signer_public_key = signer.map(SigningKey::public).transpose()?;
+        let signer_public_key = signer.map(SigningKey::public_key).transpose()?;
         let keys: Vec<PublicKey> =
             self.public_key.iter().cloned().chain(signer_public_key).collect();
         self.info_signature_of(&keys).await
@@ -59,7 +59,7 @@ impl Repository {
             return Ok(InfoSignature::Absent);
         }
 
-        let signature = match self.read_small(&signature_key(), MAX_TEXT).await {
+        let signature = match self.read_small(&signature_key(), MAX_MINISIGN_FILE_BYTES).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Ok(InfoSignature::Absent);
             }
@@ -142,10 +142,10 @@ const MAX_INFO_BYTES: u64 = 1 << 20;
 ///
 /// # Errors
 /// Returns [`Error::AlreadyExists`] if the file exists, or [`Error::Store`].
-pub(super) async fn write_first(
+pub(super) async fn create_info_file(
     store: &dyn ObjectStore,
     key: &Path,
-    patience: &Patience,
+    patience: &RetryPolicy,
     info: RepositoryInfo,
 ) -> Result<(RepositoryInfo, Bytes)> {
     let already_exists = || Error::AlreadyExists { key: key.to_string() };
@@ -183,15 +183,15 @@ async fn rejects_second_create(
     store: &dyn ObjectStore,
     key: &Path,
     json: &Bytes,
-    patience: &Patience,
+    patience: &RetryPolicy,
 ) -> Result<bool> {
-    retried(patience, || async {
+    with_retries(patience, || async {
         let options = PutOptions::from(PutMode::Create);
         let second_write = store.put_opts(key, PutPayload::from(json.clone()), options);
-        match in_time(patience, WRITE, key, second_write).await {
+        match with_timeout(patience, WRITE_OPERATION, key, second_write).await {
             Ok(_) => Ok(false),
             // The backend reports that the object exists, or forbids all overwrites.
-            Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => Ok(true),
+            Err(error) if error.store_fault().is_some_and(StoreFault::is_protected) => Ok(true),
             Err(error) if is_condition_unsupported(&error) => Ok(false),
             Err(error) => Err(error),
         }
@@ -202,7 +202,7 @@ async fn rejects_second_create(
 /// Returns `true` if the error shows that conditional writes are not implemented, such as an
 /// unsupported header or a file system without hard links.
 fn is_condition_unsupported(error: &Error) -> bool {
-    error.store_fault().is_some_and(StoreFault::lacks_condition)
+    error.store_fault().is_some_and(StoreFault::lacks_conditional_writes)
 }
 
 /// Returns a copy of `info` with `conditional_writes` set, along with its JSON encoding.

@@ -5,16 +5,16 @@ use etcdr_schemas::hold::Hold;
 use etcdr_schemas::units::{Size, Span};
 use proptest::prelude::*;
 
-use crate::newest::{Proof, SKEW};
+use crate::newest::{SKEW, VerificationStatus};
 use crate::retention::*;
 
 fn parse_time(text: &str) -> DateTime<Utc> {
     text.parse().unwrap()
 }
 
-fn candidate(time: DateTime<Utc>, nonce: u32, proof: Proof) -> Candidate {
+fn candidate(time: DateTime<Utc>, nonce: u32, proof: VerificationStatus) -> Candidate {
     let id = SnapshotId::new(time, Revision(1), nonce);
-    let taken = Taken::At(time);
+    let taken = SnapshotTime::At(time);
     let cluster_id = Some(ClusterId(7));
     Candidate { id, taken, cluster_id, imported: false, stored_size: 10, proof }
 }
@@ -27,15 +27,15 @@ fn decide(
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Verdict> {
     let dated = |snapshot: &Candidate| match snapshot.taken {
-        Taken::Unknown => *snapshot,
-        _ => Candidate { taken: Taken::captured(&snapshot.id, None, now), ..*snapshot },
+        SnapshotTime::Unknown => *snapshot,
+        _ => Candidate { taken: SnapshotTime::captured(&snapshot.id, None, now), ..*snapshot },
     };
     let snapshots: Vec<_> = snapshots.iter().map(dated).collect();
     super::decide(policy, &snapshots, holds)
 }
 
 fn healthy(time: &str) -> Candidate {
-    candidate(parse_time(time), 0, Proof::ReadBack)
+    candidate(parse_time(time), 0, VerificationStatus::ReadBack)
 }
 
 fn kept_ids(verdicts: &[Verdict]) -> BTreeSet<SnapshotId> {
@@ -141,9 +141,9 @@ fn suspect_and_corrupt_snapshots_do_not_displace_healthy_ones() {
         healthy("2026-11-20T00:00:00Z"),
         healthy("2026-11-20T01:00:00Z"),
         healthy("2026-11-20T02:00:00Z"),
-        unhealthy("2026-11-20T03:00:00Z", Proof::Suspect),
-        unhealthy("2026-11-20T04:00:00Z", Proof::Damaged),
-        unhealthy("2026-11-20T04:30:00Z", Proof::Damaged),
+        unhealthy("2026-11-20T03:00:00Z", VerificationStatus::Suspect),
+        unhealthy("2026-11-20T04:00:00Z", VerificationStatus::Damaged),
+        unhealthy("2026-11-20T04:30:00Z", VerificationStatus::Damaged),
     ];
     let expected = [
         "2026-11-20T01:00:00Z",
@@ -190,12 +190,12 @@ fn empty_policy_keeps_everything_and_invalid_policy_is_rejected() {
 
 const NOW: i64 = 1_795_000_000;
 
-fn arb_proof() -> impl Strategy<Value = Proof> {
+fn arb_proof() -> impl Strategy<Value = VerificationStatus> {
     prop_oneof![
-        1 => Just(Proof::Damaged),
-        1 => Just(Proof::Suspect),
-        4 => Just(Proof::ReadBack),
-        2 => Just(Proof::Audited),
+        1 => Just(VerificationStatus::Damaged),
+        1 => Just(VerificationStatus::Suspect),
+        4 => Just(VerificationStatus::ReadBack),
+        2 => Just(VerificationStatus::Audited),
     ]
 }
 
@@ -291,8 +291,8 @@ proptest! {
         prop_assert!(holds.keys().all(|id| kept.contains(id)));
         let past = || snapshots.iter().rev().filter(|snapshot| snapshot.id.time() <= now + SKEW);
         for predicate in [
-            (|snapshot: &&Candidate| snapshot.proof.is_sound()) as fn(&&Candidate) -> bool,
-            |snapshot| snapshot.proof == Proof::Audited,
+            (|snapshot: &&Candidate| snapshot.proof.is_healthy()) as fn(&&Candidate) -> bool,
+            |snapshot| snapshot.proof == VerificationStatus::Audited,
         ] {
             if let Some(newest) = past().find(predicate) {
                 prop_assert!(kept.contains(&newest.id), "{} goes", newest.id);
@@ -369,12 +369,13 @@ proptest! {
         let now = DateTime::from_timestamp(NOW, 0).unwrap();
         let snapshots: Vec<_> =
             snapshots.into_iter().filter(|snapshot| snapshot.id.time() <= now + SKEW).collect();
-        prop_assume!(snapshots.iter().any(|snapshot| snapshot.proof == Proof::Audited));
+        let audited = VerificationStatus::Audited;
+        prop_assume!(snapshots.iter().any(|snapshot| snapshot.proof == audited));
         let retention = Retention { max_total_size: None, ..retention };
         let policy = Policy::new(&retention).unwrap();
 
         let without_future = kept_ids(&decide(&policy, now, &snapshots, &BTreeMap::new()));
-        let future = candidate(now + Duration::seconds(ahead), 9, Proof::Audited);
+        let future = candidate(now + Duration::seconds(ahead), 9, VerificationStatus::Audited);
         let with_future = [&snapshots[..], &[future]].concat();
         let mut together = kept_ids(&decide(&policy, now, &with_future, &BTreeMap::new()));
         prop_assert!(together.remove(&future.id));
@@ -418,7 +419,7 @@ proptest! {
         let now = DateTime::from_timestamp(NOW, 0).unwrap();
         let snapshots: Vec<_> = snapshots.into_iter()
             .filter(|snapshot| snapshot.id.time() <= now)
-            .map(|snapshot| Candidate { proof: Proof::Audited, ..snapshot })
+            .map(|snapshot| Candidate { proof: VerificationStatus::Audited, ..snapshot })
             .collect();
 
         let number = Some(u32::try_from(count).unwrap());
@@ -448,7 +449,7 @@ fn imported(snapshot: Candidate) -> Candidate {
 }
 
 fn undated(snapshot: Candidate) -> Candidate {
-    Candidate { taken: Taken::Unknown, ..imported(snapshot) }
+    Candidate { taken: SnapshotTime::Unknown, ..imported(snapshot) }
 }
 
 fn on_day_1(hour: u32) -> Candidate {
@@ -460,7 +461,7 @@ fn on_day_2(hour: u32) -> Candidate {
 }
 
 fn suspect(snapshot: Candidate) -> Candidate {
-    Candidate { proof: Proof::Suspect, ..snapshot }
+    Candidate { proof: VerificationStatus::Suspect, ..snapshot }
 }
 
 fn keep_last(count: u32) -> Retention {
@@ -617,6 +618,6 @@ fn active_and_unreadable_holds_protect_but_expired_holds_do_not() {
     let rules: Vec<_> = expired.reasons.iter().map(|reason| reason.rule).collect();
     assert_eq!(rules, [PruneRule::Unneeded, PruneRule::HoldExpired]);
     assert!(expired.reasons[1].detail.contains("an incident"));
-    assert!(hold(snapshots[0].id, Some(now)).holds(now - Duration::seconds(1)));
-    assert!(!hold(snapshots[0].id, Some(now)).holds(now));
+    assert!(hold(snapshots[0].id, Some(now)).is_active(now - Duration::seconds(1)));
+    assert!(!hold(snapshots[0].id, Some(now)).is_active(now));
 }

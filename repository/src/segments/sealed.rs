@@ -20,8 +20,8 @@ use zstd::zstd_safe::CParameter;
 
 use super::ListedSegment;
 use crate::error::{Error, Result, StoreFault};
-use crate::image::age_file::{AgeFile, BadHeader, MAX_HEADER, header_end};
-use crate::image::opened::{file_key, header_for};
+use crate::image::age_file::{AgeFile, BadHeader, MAX_HEADER_BYTES, header_end};
+use crate::image::opened::{build_header, decrypt_file_key};
 use crate::image::seek_table::{Frame, SeekTable};
 use crate::keys::{Identities, Recipients};
 use crate::repository::Repository;
@@ -63,7 +63,8 @@ impl SealedSegment {
         head.body.recipients = recipients.as_ref().map(header_recipients).unwrap_or_default();
         head.body.frames = u32::try_from(blocks.table.frames().len()).unwrap_or(u32::MAX);
 
-        let encoding = bridge::blocking(&Handle::current(), move || blocks.into_body(recipients));
+        let encoding =
+            bridge::spawn_blocking(&Handle::current(), move || blocks.into_body(recipients));
         let bytes = assemble_segment(&mut head, &encoding.join().await?, signing_key)?;
         Ok(Self { key: segment_key(&head, encrypted), bytes, head })
     }
@@ -272,7 +273,7 @@ impl PackedBlocks {
     ///
     /// # Errors
     /// Returns the same errors as [`PackedBlocks::push`].
-    pub fn of(blocks: &[Vec<u8>]) -> Result<Self> {
+    pub fn from_blocks(blocks: &[Vec<u8>]) -> Result<Self> {
         let mut packed = Self::new()?;
         blocks.iter().try_for_each(|block| packed.push(block))?;
         Ok(packed)
@@ -284,8 +285,10 @@ impl PackedBlocks {
     /// Returns [`Error::Compress`], or [`Error::Worker`] if there are too many blocks.
     pub fn push(&mut self, block: &[u8]) -> Result<()> {
         let frame = self.compressor.compress(block).map_err(Error::Compress)?;
-        if !self.table.push(Frame { packed: saturating_len(&frame), plain: saturating_len(block) })
-        {
+        if !self.table.push(Frame {
+            compressed_size: saturating_len(&frame),
+            plain_size: saturating_len(block),
+        }) {
             return Err(Error::Worker("a segment has too many frames".to_owned()));
         }
         self.bytes.extend_from_slice(&frame);
@@ -293,7 +296,7 @@ impl PackedBlocks {
     }
 
     fn check_limits(&self) -> Result<()> {
-        let sizes: Vec<_> = self.table.frames().iter().map(|frame| frame.plain).collect();
+        let sizes: Vec<_> = self.table.frames().iter().map(|frame| frame.plain_size).collect();
         check_block_sizes(&sizes).map_err(unreadable_error)
     }
 
@@ -482,17 +485,21 @@ impl Repository {
         }
 
         let body = old.slice(body_offset..);
-        let header_prefix = body.get(..MAX_HEADER).unwrap_or(&body);
+        let header_prefix = body.get(..MAX_HEADER_BYTES).unwrap_or(&body);
         let header_error = || Error::damaged(&segment.key, BadHeader.to_string());
         let header_len = header_end(header_prefix).ok_or_else(header_error)?;
         let encryption = Encryption::Age { recipients: head.body.recipients };
-        let key =
-            file_key(&body.slice(..header_len), segment.key.as_ref(), &encryption, identities)
-                .await?;
+        let key = decrypt_file_key(
+            &body.slice(..header_len),
+            segment.key.as_ref(),
+            &encryption,
+            identities,
+        )
+        .await?;
 
         let new_recipients = recipients.clone();
         let wrapping =
-            bridge::blocking(&Handle::current(), move || header_for(&new_recipients, &key));
+            bridge::spawn_blocking(&Handle::current(), move || build_header(&new_recipients, &key));
         let header = wrapping.join().await?;
         head.body.recipients = header_recipients(recipients);
         let payload = body.get(header_len..).unwrap_or_default();
@@ -530,7 +537,7 @@ mod tests {
     use super::*;
 
     fn encode_body(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
-        PackedBlocks::of(blocks)?.into_body(recipients)
+        PackedBlocks::from_blocks(blocks)?.into_body(recipients)
     }
 
     fn open(body: Vec<u8>, frames: u32) -> Result<OpenSegment> {

@@ -9,10 +9,10 @@ use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 
-use crate::bridge::joined;
+use crate::bridge::flatten_join_result;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::Store;
-use crate::store::retry::{Patience, in_time, retried, retried_with};
+use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
 use crate::store::upload::RangeSize;
 
 /// The number of concurrent requests in a sequential read. Multiplied by the range size, this
@@ -21,29 +21,30 @@ const CONCURRENT_REQUESTS: usize = 4;
 
 /// A reader for byte ranges of a stored object whose size is known.
 #[derive(Clone)]
-pub(crate) struct Object {
+pub(crate) struct RangeReader {
     store: Store,
     key: Path,
     size: u64,
-    retry_policy: Patience,
+    retry_policy: RetryPolicy,
     /// The number of bytes that each request of a sequential read fetches.
     range_bytes: u64,
     /// The offset of a byte that is deliberately corrupted when read, to simulate damaged data.
     corrupt_offset: Option<u64>,
 }
 
-impl Object {
+impl RangeReader {
     /// Opens the object at `key`. Fails if the object is missing or its size is not
     /// `expected_size`.
     pub(crate) async fn open(
         store: Store,
         key: Path,
         expected_size: u64,
-        retry_policy: Patience,
+        retry_policy: RetryPolicy,
         range_size: RangeSize,
     ) -> Result<Self> {
-        let head =
-            retried(&retry_policy, || in_time(&retry_policy, "stat", &key, store.head(&key)));
+        let head = with_retries(&retry_policy, || {
+            with_timeout(&retry_policy, "stat", &key, store.head(&key))
+        });
         let actual_size = match head.await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Err(Error::ImageMissing { key: key.to_string() });
@@ -70,7 +71,7 @@ impl Object {
     }
 
     /// Simulates corruption: reads return the middle byte of the object with one bit flipped.
-    pub(crate) const fn damaged(mut self) -> Self {
+    pub(crate) const fn with_simulated_damage(mut self) -> Self {
         self.corrupt_offset = Some(self.size / 2);
         self
     }
@@ -80,11 +81,11 @@ impl Object {
     }
 
     /// Reads exactly the bytes in `range`.
-    pub(crate) async fn range(&self, range: Range<u64>) -> Result<Bytes> {
+    pub(crate) async fn read_range(&self, range: Range<u64>) -> Result<Bytes> {
         let size = range.end.saturating_sub(range.start);
-        retried_with(&self.retry_policy, size, || async {
+        with_transfer_retries(&self.retry_policy, size, || async {
             let request = self.store.get_range(&self.key, range.clone());
-            let bytes = in_time(&self.retry_policy, "read", &self.key, request).await?;
+            let bytes = with_timeout(&self.retry_policy, "read", &self.key, request).await?;
             if bytes.len() as u64 == size {
                 return Ok(self.apply_simulated_damage(bytes, range.start));
             }
@@ -130,8 +131,8 @@ impl Object {
             .map(move |start| {
                 let object = object.clone();
                 let end = start.saturating_add(range_bytes).min(object.size);
-                let task = handle.spawn(async move { object.range(start..end).await });
-                async { joined(task.await) }
+                let task = handle.spawn(async move { object.read_range(start..end).await });
+                async { flatten_join_result(task.await) }
             })
             .buffered(CONCURRENT_REQUESTS)
     }

@@ -26,7 +26,7 @@ use object_store::{
     PutResult, Result,
 };
 
-use super::retry::Patience;
+use super::retry::RetryPolicy;
 use crate::error::response::ErrorResponse;
 use crate::error::{RequestTimeout, StoreFault};
 
@@ -46,7 +46,7 @@ pub(crate) struct Timeouts {
     pub(crate) transfer: Duration,
     /// The retry policy for requests that complete a multipart upload. object_store forgets the
     /// list of parts after one attempt, so higher layers cannot retry these requests.
-    pub(crate) retry_policy: Patience,
+    pub(crate) retry_policy: RetryPolicy,
 }
 
 /// The reason not to query the instance metadata service for credentials, as the end of a
@@ -279,7 +279,7 @@ async fn shorten_error_response(response: HttpResponse) -> HttpResponse {
 
     parts.status = match (status, fault) {
         (300..=399, _) => http::StatusCode::BAD_REQUEST,
-        (400..=499, Some(fault)) if fault.passes() => http::StatusCode::SERVICE_UNAVAILABLE,
+        (400..=499, Some(fault)) if fault.is_transient() => http::StatusCode::SERVICE_UNAVAILABLE,
         _ => parts.status,
     };
 
@@ -364,7 +364,7 @@ impl<S: ObjectStore> ObjectStore for NotFoundResolver<S> {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         match self.store.get_opts(location, options).await {
             Err(error)
-                if StoreFault::of(&error) == StoreFault::Denied
+                if StoreFault::from_error(&error) == StoreFault::Denied
                     && self.is_absent(location).await =>
             {
                 Err(Error::NotFound {
@@ -467,13 +467,13 @@ impl<S: ObjectStore> ChecksumFallbackStore<S> {
             return result;
         }
 
-        let names_checksum = StoreFault::of(error) == StoreFault::Checksum;
+        let names_checksum = StoreFault::from_error(error) == StoreFault::Checksum;
         let retry_result = operation(&self.without_checksums).await;
         // Only a different response shows that the checksum was the cause. Otherwise, return the
         // first error: a bucket that requires checksums would hide it behind a checksum error.
         let checksum_was_cause = match &retry_result {
             Err(error) if may_be_checksum_error(error) => {
-                names_checksum && StoreFault::of(error) == StoreFault::Unsupported
+                names_checksum && StoreFault::from_error(error) == StoreFault::Unsupported
             }
             _ => true,
         };
@@ -491,7 +491,7 @@ impl<S: ObjectStore> ChecksumFallbackStore<S> {
 ///
 /// An unsupported conditional write causes the same error, and fails again without a checksum.
 fn may_be_checksum_error(error: &Error) -> bool {
-    matches!(StoreFault::of(error), StoreFault::Checksum | StoreFault::Unsupported)
+    matches!(StoreFault::from_error(error), StoreFault::Checksum | StoreFault::Unsupported)
 }
 
 impl<S: ObjectStore> fmt::Display for ChecksumFallbackStore<S> {

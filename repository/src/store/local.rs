@@ -173,7 +173,7 @@ impl ObjectStore for LocalStore {
         match first_attempt {
             // Deleting snapshots frees space, but each deletion must be logged first.
             Err(error)
-                if StoreFault::of(&error) == StoreFault::Full
+                if StoreFault::from_error(&error) == StoreFault::Full
                     && is_deletion_record(key)
                     && self.release_reserve() =>
             {

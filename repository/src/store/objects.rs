@@ -12,9 +12,9 @@ use object_store::{
 };
 use tokio::time::Instant;
 
-use crate::error::WRITE;
+use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
-use crate::store::retry::{Patience, in_time, retried};
+use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
 
 /// A storage backend's support for conditional writes, which create an object only if it is absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,22 +34,22 @@ pub enum WriteCondition {
 /// A backend can acknowledge a write and still lose or alter the data. Only [`create`],
 /// [`replace`] and [`put`] return this type.
 #[derive(Debug)]
-pub(crate) struct Proven(());
+pub(crate) struct VerifiedWrite(());
 
 /// Lists the objects under `prefix`.
 ///
 /// Each entry must arrive within the request timeout, because no backend's own timeout covers a
 /// whole listing. A listing that repeats itself or never ends yields an error.
-pub(crate) fn under<'a>(
+pub(crate) fn list_prefix<'a>(
     store: &'a dyn ObjectStore,
     prefix: &'a Path,
-    retry_policy: &'a Patience,
+    retry_policy: &'a RetryPolicy,
 ) -> impl Stream<Item = Result<ObjectMeta>> + Send + Unpin + 'a {
     let listing = (store.list(Some(prefix)), ListingGuard::default());
     Box::pin(stream::unfold(Some(listing), move |listing| async move {
         let (mut listing, mut guard) = listing?;
         let next = async { listing.next().await.transpose() };
-        let entry = match in_time(retry_policy, "list", prefix, next).await {
+        let entry = match with_timeout(retry_policy, "list", prefix, next).await {
             Ok(entry) => entry?,
             Err(error) => return Some((Err(error), None)),
         };
@@ -72,29 +72,29 @@ pub(crate) async fn read_small(
     store: &dyn ObjectStore,
     key: &Path,
     max_bytes: u64,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
 ) -> Result<Bytes> {
-    Ok(read_version(store, key, max_bytes, retry_policy).await?.0)
+    Ok(read_with_version(store, key, max_bytes, retry_policy).await?.0)
 }
 
 /// Reads a whole object like [`read_small`], and also returns its version for use with [`replace`].
-pub(crate) async fn read_version(
+pub(crate) async fn read_with_version(
     store: &dyn ObjectStore,
     key: &Path,
     max_bytes: u64,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
 ) -> Result<(Bytes, UpdateVersion)> {
-    retried(retry_policy, || read_once(store, key, max_bytes, retry_policy)).await
+    with_retries(retry_policy, || read_once(store, key, max_bytes, retry_policy)).await
 }
 
 async fn read_once(
     store: &dyn ObjectStore,
     key: &Path,
     max_bytes: u64,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
 ) -> Result<(Bytes, UpdateVersion)> {
     let too_large = || Error::damaged(key, format!("it is larger than {max_bytes} bytes"));
-    let object = in_time(retry_policy, "read", key, store.get(key)).await?;
+    let object = with_timeout(retry_policy, "read", key, store.get(key)).await?;
     if object.meta.size > max_bytes {
         return Err(too_large());
     }
@@ -104,7 +104,7 @@ async fn read_once(
     let mut stream = object.into_stream();
     let mut bytes = Vec::new();
     while let Some(chunk) =
-        in_time(retry_policy, "read", key, async { stream.next().await.transpose() }).await?
+        with_timeout(retry_policy, "read", key, async { stream.next().await.transpose() }).await?
     {
         bytes.extend_from_slice(&chunk);
         if bytes.len() as u64 > max_bytes {
@@ -128,9 +128,9 @@ pub(crate) async fn create(
     store: &dyn ObjectStore,
     key: &Path,
     bytes: &Bytes,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
     condition: WriteCondition,
-) -> Result<Proven> {
+) -> Result<VerifiedWrite> {
     let writer = ObjectWriter { store, key, bytes, retry_policy };
     if condition != WriteCondition::Kept
         && let Some(comparison) = writer.compare_stored().await?
@@ -155,8 +155,8 @@ pub(crate) async fn replace(
     key: &Path,
     bytes: &Bytes,
     version: &UpdateVersion,
-    retry_policy: &Patience,
-) -> Result<Proven> {
+    retry_policy: &RetryPolicy,
+) -> Result<VerifiedWrite> {
     let writer = ObjectWriter { store, key, bytes, retry_policy };
     if version.e_tag.is_none() && version.version.is_none() {
         return writer.put().await;
@@ -173,8 +173,8 @@ pub(crate) async fn put(
     store: &dyn ObjectStore,
     key: &Path,
     bytes: &Bytes,
-    retry_policy: &Patience,
-) -> Result<Proven> {
+    retry_policy: &RetryPolicy,
+) -> Result<VerifiedWrite> {
     ObjectWriter { store, key, bytes, retry_policy }.put().await
 }
 
@@ -183,15 +183,21 @@ pub(crate) async fn put(
 pub(crate) async fn remove(
     store: &dyn ObjectStore,
     key: &Path,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
 ) -> Result<bool> {
     let is_missing = |error: &Error| error.store_fault() == Some(StoreFault::Missing);
-    match retried(retry_policy, || in_time(retry_policy, "delete", key, store.delete(key))).await {
+    match with_retries(retry_policy, || {
+        with_timeout(retry_policy, "delete", key, store.delete(key))
+    })
+    .await
+    {
         Err(error) if is_missing(&error) => return Ok(false),
         other => other?,
     }
 
-    match retried(retry_policy, || in_time(retry_policy, "stat", key, store.head(key))).await {
+    match with_retries(retry_policy, || with_timeout(retry_policy, "stat", key, store.head(key)))
+        .await
+    {
         Err(error) if is_missing(&error) => Ok(true),
         Err(error) => Err(error),
         Ok(_) => {
@@ -208,9 +214,9 @@ enum Comparison {
 
 impl Comparison {
     /// Treats an identical object as a successful write, and a different one as another writer's.
-    fn into_result(self, key: &Path) -> Result<Proven> {
+    fn into_result(self, key: &Path) -> Result<VerifiedWrite> {
         match self {
-            Self::Identical => Ok(Proven(())),
+            Self::Identical => Ok(VerifiedWrite(())),
             Self::Different => Err(Error::AlreadyExists { key: key.to_string() }),
         }
     }
@@ -221,46 +227,47 @@ struct ObjectWriter<'a> {
     store: &'a dyn ObjectStore,
     key: &'a Path,
     bytes: &'a Bytes,
-    retry_policy: &'a Patience,
+    retry_policy: &'a RetryPolicy,
 }
 
 impl ObjectWriter<'_> {
-    async fn put(&self) -> Result<Proven> {
-        let request = retried(self.retry_policy, || async {
+    async fn put(&self) -> Result<VerifiedWrite> {
+        let request = with_retries(self.retry_policy, || async {
             let put = self.store.put(self.key, PutPayload::from(self.bytes.clone()));
-            in_time(self.retry_policy, WRITE, self.key, put).await.map(drop)
+            with_timeout(self.retry_policy, WRITE_OPERATION, self.key, put).await.map(drop)
         });
         request.await?;
         self.read_back().await
     }
 
     /// Writes the object under the condition in `mode`, with retries, and verifies the result.
-    async fn put_conditional(&self, mode: &PutMode) -> Result<Proven> {
-        match retried(self.retry_policy, || self.put_conditional_once(mode)).await? {
+    async fn put_conditional(&self, mode: &PutMode) -> Result<VerifiedWrite> {
+        match with_retries(self.retry_policy, || self.put_conditional_once(mode)).await? {
             Some(proven) => Ok(proven),
             None => self.read_back().await,
         }
     }
 
     /// Verifies that the backend returns the bytes that were written.
-    async fn read_back(&self) -> Result<Proven> {
+    async fn read_back(&self) -> Result<VerifiedWrite> {
         let reason = match self.compare_stored().await? {
-            Some(Comparison::Identical) => return Ok(Proven(())),
+            Some(Comparison::Identical) => return Ok(VerifiedWrite(())),
             Some(Comparison::Different) => {
                 "the data that was read back differs from the data that was written"
             }
             None => "the object was not found after it was written",
         };
-        Err(not_applied_error(WRITE, self.key, reason))
+        Err(not_applied_error(WRITE_OPERATION, self.key, reason))
     }
 
     /// Attempts one conditional write. Returns `None` if the backend acknowledged the write, which
     /// then still needs to be read back.
-    async fn put_conditional_once(&self, mode: &PutMode) -> Result<Option<Proven>> {
+    async fn put_conditional_once(&self, mode: &PutMode) -> Result<Option<VerifiedWrite>> {
         let options = PutOptions::from(mode.clone());
         let payload = PutPayload::from(self.bytes.clone());
         let put = self.store.put_opts(self.key, payload, options);
-        let Err(error) = in_time(self.retry_policy, WRITE, self.key, put).await else {
+        let Err(error) = with_timeout(self.retry_policy, WRITE_OPERATION, self.key, put).await
+        else {
             return Ok(None);
         };
 
@@ -270,7 +277,7 @@ impl ObjectWriter<'_> {
         }
 
         match self.compare_stored_once().await {
-            Ok(Some(Comparison::Identical)) => Ok(Some(Proven(()))),
+            Ok(Some(Comparison::Identical)) => Ok(Some(VerifiedWrite(()))),
             Ok(Some(Comparison::Different)) if already_exists => {
                 Err(Error::AlreadyExists { key: self.key.to_string() })
             }
@@ -290,7 +297,7 @@ impl ObjectWriter<'_> {
 
     /// Compares the stored object with `self.bytes`. Returns `None` if the object does not exist.
     async fn compare_stored(&self) -> Result<Option<Comparison>> {
-        retried(self.retry_policy, || self.compare_stored_once()).await
+        with_retries(self.retry_policy, || self.compare_stored_once()).await
     }
 
     async fn compare_stored_once(&self) -> Result<Option<Comparison>> {
@@ -318,7 +325,7 @@ fn not_applied_error(operation: &'static str, key: &Path, reason: &'static str) 
 /// Returns a retryable error that is classified as [`StoreFault::Conflict`].
 fn conflict_error(key: &Path) -> Error {
     let source = "<Code>OperationAborted</Code>".into();
-    Error::store(WRITE, key, object_store::Error::Generic { store: "etcdr", source })
+    Error::store(WRITE_OPERATION, key, object_store::Error::Generic { store: "etcdr", source })
 }
 
 // Limits on a listing, so that a backend whose listing never ends cannot block etcdr forever.

@@ -32,7 +32,7 @@ pub(crate) const DEFAULT_RETRY_DURATION: Duration = Duration::from_secs(60);
 
 /// The retry policy for a storage backend: the backoff, retry duration and request timeout.
 #[derive(Debug, Clone)]
-pub struct Patience {
+pub struct RetryPolicy {
     backoff: Backoff,
     /// The time for which a request is retried after transient failures.
     retry_duration: Duration,
@@ -43,7 +43,7 @@ pub struct Patience {
     has_responded: Arc<AtomicBool>,
 }
 
-impl Patience {
+impl RetryPolicy {
     /// Creates a policy that retries for `retry_duration`, with a first delay of at most
     /// `first_pause`.
     #[must_use]
@@ -82,17 +82,17 @@ pub(crate) fn random_jitter() -> u32 {
 }
 
 /// Runs `operation` until it succeeds, fails permanently, or exceeds the retry duration.
-pub(crate) async fn retried<T, F: Future<Output = Result<T>>>(
-    retry_policy: &Patience,
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
+    retry_policy: &RetryPolicy,
     operation: impl Fn() -> F,
 ) -> Result<T> {
-    retried_with(retry_policy, 0, operation).await
+    with_transfer_retries(retry_policy, 0, operation).await
 }
 
-/// Like [`retried`], for an operation that transfers `bytes` bytes. A large transfer may take
+/// Like [`with_retries`], for an operation that transfers `bytes` bytes. A large transfer may take
 /// longer before it is reported as slow.
-pub(crate) async fn retried_with<T, F: Future<Output = Result<T>>>(
-    retry_policy: &Patience,
+pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
+    retry_policy: &RetryPolicy,
     bytes: u64,
     operation: impl Fn() -> F,
 ) -> Result<T> {
@@ -124,7 +124,7 @@ pub(crate) async fn retried_with<T, F: Future<Output = Result<T>>>(
 ///
 /// A permanent error from the backend counts as a response. A transient error is annotated with
 /// the time spent retrying.
-fn give_up(retry_policy: &Patience, pending: PendingRequest, error: Error) -> Error {
+fn give_up(retry_policy: &RetryPolicy, pending: PendingRequest, error: Error) -> Error {
     if error.is_permanent() {
         if error.store_fault().is_some() {
             retry_policy.has_responded.store(true, Ordering::Relaxed);
@@ -137,8 +137,8 @@ fn give_up(retry_policy: &Patience, pending: PendingRequest, error: Error) -> Er
 
 /// Runs one request with the request timeout. Some backends have no timeout of their own, such as a
 /// network file system whose server is down.
-pub(crate) async fn in_time<T>(
-    retry_policy: &Patience,
+pub(crate) async fn with_timeout<T>(
+    retry_policy: &RetryPolicy,
     operation: &'static str,
     key: &impl std::fmt::Display,
     request: impl Future<Output = object_store::Result<T>>,
@@ -149,7 +149,7 @@ pub(crate) async fn in_time<T>(
 /// Runs an upload request that the backend's client retries internally. The timeout covers all
 /// attempts.
 pub(crate) async fn with_total_timeout<T>(
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
     operation: &'static str,
     key: &impl std::fmt::Display,
     request: impl Future<Output = object_store::Result<T>>,
@@ -201,7 +201,7 @@ pub(crate) fn panic_to_error(panic: &(dyn std::any::Any + Send)) -> Error {
 
 /// Decides the retries of upload parts, which only object_store can resend.
 #[async_trait]
-impl object_store::retry::RetryPolicy for Patience {
+impl object_store::retry::RetryPolicy for RetryPolicy {
     async fn retry(&self, context: RetryContext) -> bool {
         let Some(delay) = self.part_retry_delay(&context.failure, context.attempt, context.elapsed)
         else {
@@ -213,7 +213,7 @@ impl object_store::retry::RetryPolicy for Patience {
     }
 }
 
-impl Patience {
+impl RetryPolicy {
     /// Returns the delay before an upload part is resent, or `None` if it must not be retried.
     pub(crate) fn part_retry_delay(
         &self,
@@ -430,8 +430,8 @@ mod tests {
         Error::store("read", "k", source)
     }
 
-    fn default_policy() -> Patience {
-        Patience::new(Duration::from_millis(200), DEFAULT_RETRY_DURATION)
+    fn default_policy() -> RetryPolicy {
+        RetryPolicy::new(Duration::from_millis(200), DEFAULT_RETRY_DURATION)
     }
 
     #[tokio::test(start_paused = true)]
@@ -446,7 +446,7 @@ mod tests {
                     Ok(7)
                 }
             };
-            assert_eq!(retried(&retry_policy, operation).await.unwrap(), 7, "{text}");
+            assert_eq!(with_retries(&retry_policy, operation).await.unwrap(), 7, "{text}");
         }
     }
 
@@ -466,7 +466,7 @@ mod tests {
                 Err::<(), _>(store_error(text))
             };
 
-            let error = retried(&retry_policy, operation).await.unwrap_err();
+            let error = with_retries(&retry_policy, operation).await.unwrap_err();
             let elapsed_seconds = started_at.elapsed().as_secs();
             assert!(
                 (expected_seconds - 4..=expected_seconds).contains(&elapsed_seconds),
@@ -485,7 +485,7 @@ mod tests {
             tries.fetch_add(1, Ordering::Relaxed);
             Err::<(), _>(store_error("<Code>ExpiredToken</Code>"))
         };
-        retried(&default_policy(), operation).await.unwrap_err();
+        with_retries(&default_policy(), operation).await.unwrap_err();
         assert_eq!(tries.into_inner(), 1);
     }
 
@@ -495,7 +495,7 @@ mod tests {
             assert!(std::hint::black_box(false), "request must be valid");
             Ok(())
         };
-        let error = retried(&default_policy(), operation).await.unwrap_err();
+        let error = with_retries(&default_policy(), operation).await.unwrap_err();
         assert!(matches!(&error, Error::Panicked { what } if what.contains("must be valid")));
     }
 

@@ -22,7 +22,7 @@ use object_store::signer::{SignedUrlOptions, Signer};
 use serde::Deserialize;
 use tokio::runtime::Handle;
 
-use crate::bridge::blocking;
+use crate::bridge::spawn_blocking;
 use crate::error::{Error, Result};
 use crate::layout::{self, KeyKind};
 
@@ -31,9 +31,9 @@ const MAX_LISTED_UPLOADS: usize = 100_000;
 
 /// The backend-specific means of listing and aborting incomplete uploads.
 #[derive(Clone)]
-pub(crate) enum Uploads {
+pub(crate) enum IncompleteUploads {
     /// The backend cannot list incomplete uploads, or removes them automatically.
-    Unlisted,
+    Unsupported,
     /// The root directory of a local repository.
     Local(PathBuf),
     /// A bucket on Amazon S3 or an S3-compatible service.
@@ -50,31 +50,33 @@ pub(crate) struct S3Uploads {
 
 /// An upload that was started but neither completed nor aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Upload {
+pub(crate) struct IncompleteUpload {
     /// The destination object key, relative to the repository's root.
     pub(crate) key: Path,
     /// The backend's upload ID. For a local file, this is the number after the `#` in its name.
     pub(crate) id: String,
     /// The time at which the upload started. For a local file, this is its modification time.
-    pub(crate) at: DateTime<Utc>,
+    pub(crate) started_at: DateTime<Utc>,
     /// The size in bytes, or 0 if the backend does not report it.
     pub(crate) size: u64,
 }
 
-impl Uploads {
+impl IncompleteUploads {
     /// Lists the incomplete uploads under a cluster's prefix. Uploads whose keys are not part of
     /// the repository format belong to other tools and are omitted.
     ///
     /// # Errors
     /// Returns [`crate::Error::Store`]. Its fault is [`crate::StoreFault::Unsupported`] or
     /// [`crate::StoreFault::Denied`] if the backend does not support or permit the listing.
-    pub(crate) async fn list(&self, cluster: &ClusterName) -> Result<Vec<Upload>> {
+    pub(crate) async fn list(&self, cluster: &ClusterName) -> Result<Vec<IncompleteUpload>> {
         let mut uploads = match self {
-            Self::Unlisted => Vec::new(),
+            Self::Unsupported => Vec::new(),
             Self::Local(root) => {
                 let directory = root.join(cluster.as_str());
                 let root = root.clone();
-                blocking(&Handle::current(), move || list_local(&root, &directory)).join().await?
+                spawn_blocking(&Handle::current(), move || list_local(&root, &directory))
+                    .join()
+                    .await?
             }
             Self::S3(bucket) => bucket.list(&layout::cluster(cluster)).await?,
         };
@@ -90,10 +92,10 @@ impl Uploads {
     /// # Errors
     /// Returns [`crate::Error::Store`]. Its fault is [`crate::StoreFault::Missing`] if the upload
     /// no longer exists.
-    pub(crate) async fn abort(&self, upload: &Upload) -> Result<()> {
+    pub(crate) async fn abort(&self, upload: &IncompleteUpload) -> Result<()> {
         match self {
             // This backend never lists an upload, so there is nothing to abort.
-            Self::Unlisted => Ok(()),
+            Self::Unsupported => Ok(()),
             Self::Local(root) => remove_local(root, upload),
             Self::S3(bucket) => bucket.abort(upload).await,
         }
@@ -108,7 +110,7 @@ const MAX_DIRECTORY_DEPTH: usize = 4;
 
 /// Lists the incomplete uploads under `directory` in the repository at `root`. A missing directory
 /// has none.
-fn list_local(root: &FsPath, directory: &FsPath) -> Result<Vec<Upload>> {
+fn list_local(root: &FsPath, directory: &FsPath) -> Result<Vec<IncompleteUpload>> {
     let mut uploads = Vec::new();
     collect_uploads(root, directory, MAX_DIRECTORY_DEPTH, &mut uploads)
         .map_err(|source| file_system_error("list", directory.display(), source))?;
@@ -116,7 +118,7 @@ fn list_local(root: &FsPath, directory: &FsPath) -> Result<Vec<Upload>> {
 }
 
 /// Removes the temporary file of `upload`.
-fn remove_local(root: &FsPath, upload: &Upload) -> Result<()> {
+fn remove_local(root: &FsPath, upload: &IncompleteUpload) -> Result<()> {
     let path = root.join(format!("{}#{}", upload.key, upload.id));
     fs::remove_file(path).map_err(|source| file_system_error("delete", &upload.key, source))
 }
@@ -142,7 +144,7 @@ fn collect_uploads(
     root: &FsPath,
     directory: &FsPath,
     depth: usize,
-    uploads: &mut Vec<Upload>,
+    uploads: &mut Vec<IncompleteUpload>,
 ) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         // The backend removes a directory along with its last object.
@@ -166,7 +168,7 @@ fn collect_uploads(
 
 /// Returns the upload that `entry` belongs to, or `None` if `entry` is not a temporary file or no
 /// longer exists.
-fn parse_temporary_file(root: &FsPath, entry: &DirEntry) -> io::Result<Option<Upload>> {
+fn parse_temporary_file(root: &FsPath, entry: &DirEntry) -> io::Result<Option<IncompleteUpload>> {
     let path = entry.path();
     let name = path.strip_prefix(root).ok().and_then(FsPath::to_str);
     let Some((key, id)) = name.and_then(|name| name.rsplit_once('#')) else { return Ok(None) };
@@ -183,7 +185,12 @@ fn parse_temporary_file(root: &FsPath, entry: &DirEntry) -> io::Result<Option<Up
     }
 
     let modified = DateTime::<Utc>::from(metadata.modified()?);
-    Ok(Some(Upload { key, id: id.to_owned(), at: modified, size: metadata.len() }))
+    Ok(Some(IncompleteUpload {
+        key,
+        id: id.to_owned(),
+        started_at: modified,
+        size: metadata.len(),
+    }))
 }
 
 // S3 buckets. Uploads are listed page by page with presigned `ListMultipartUploads` requests, and
@@ -237,7 +244,7 @@ struct PageMarker {
 
 impl S3Uploads {
     /// Lists the incomplete uploads under `prefix`, which is relative to the repository's root.
-    async fn list(&self, prefix: &Path) -> Result<Vec<Upload>> {
+    async fn list(&self, prefix: &Path) -> Result<Vec<IncompleteUpload>> {
         let prefix = self.full_key(prefix);
         let mut uploads = Vec::new();
         let mut marker = PageMarker::default();
@@ -263,7 +270,7 @@ impl S3Uploads {
         Ok(uploads)
     }
 
-    async fn abort(&self, upload: &Upload) -> Result<()> {
+    async fn abort(&self, upload: &IncompleteUpload) -> Result<()> {
         let aborted = self.store.abort_multipart(&self.full_key(&upload.key), &upload.id).await;
         aborted.map_err(|source| Error::store("abort the upload of", &upload.key, source))
     }
@@ -273,12 +280,12 @@ impl S3Uploads {
         self.prefix.parts().chain(key.parts()).collect()
     }
 
-    /// Converts a listing entry to an [`Upload`]. Returns `None` if its key is outside the
-    /// repository.
-    fn parse_entry(&self, entry: UploadListEntry) -> Option<Upload> {
+    /// Converts a listing entry to an [`IncompleteUpload`]. Returns `None` if its key is outside
+    /// the repository.
+    fn parse_entry(&self, entry: UploadListEntry) -> Option<IncompleteUpload> {
         let key = Path::parse(entry.key).ok()?;
         let key = key.prefix_match(&self.prefix)?.collect();
-        Some(Upload { key, id: entry.upload_id, at: entry.initiated, size: 0 })
+        Some(IncompleteUpload { key, id: entry.upload_id, started_at: entry.initiated, size: 0 })
     }
 
     async fn fetch_page(

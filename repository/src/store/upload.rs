@@ -18,12 +18,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::location::Location;
-use crate::bridge::joined;
+use crate::bridge::flatten_join_result;
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::Store;
 use crate::store::retry::{
-    Patience, in_time, random_jitter, retried, retried_with, with_total_timeout,
+    RetryPolicy, random_jitter, with_retries, with_timeout, with_total_timeout,
+    with_transfer_retries,
 };
 
 /// The maximum number of parts in memory: one being filled, and the others being uploaded.
@@ -81,7 +82,7 @@ pub(crate) struct PartReader {
 }
 
 /// Creates the two connected halves of an upload.
-pub(crate) fn parts(part_size: PartSize) -> (PartWriter, PartReader) {
+pub(crate) fn part_channel(part_size: PartSize) -> (PartWriter, PartReader) {
     let (parts, part_receiver) = mpsc::channel(1);
     let (permit_sender, permits) = blocking_mpsc::sync_channel(MAX_BUFFERED_PARTS);
     for _ in 0..MAX_BUFFERED_PARTS {
@@ -162,11 +163,11 @@ impl Sink for PartWriter {
 
 /// Uploads the parts from `incoming` and completes the object at `key`. Aborts the upload on
 /// failure.
-pub(crate) async fn run(
+pub(crate) async fn upload_parts(
     store: Store,
     key: Path,
     mut incoming: PartReader,
-    retry_policy: Patience,
+    retry_policy: RetryPolicy,
 ) -> Result<()> {
     let first = match incoming.parts.recv().await {
         None => return Err(Error::Stopped),
@@ -174,10 +175,10 @@ pub(crate) async fn run(
         Some(Part::More(first)) => first,
     };
 
-    let start_upload = retried(&retry_policy, || {
+    let start_upload = with_retries(&retry_policy, || {
         let options =
             PutMultipartOptions::default().with_retry_policy(Arc::new(retry_policy.clone()));
-        in_time(&retry_policy, "upload", &key, store.put_multipart_opts(&key, options))
+        with_timeout(&retry_policy, "upload", &key, store.put_multipart_opts(&key, options))
     });
     let mut upload = start_upload.await?;
 
@@ -214,9 +215,16 @@ fn sliced_payload(body: &Bytes) -> PutPayload {
 
 /// Uploads an object that fits in one part with a single request. Retrying is safe, because the
 /// staging key is unique to this run.
-async fn put_whole(store: &Store, key: &Path, body: Bytes, retry_policy: &Patience) -> Result<()> {
-    retried_with(retry_policy, body.len() as u64, || async {
-        in_time(retry_policy, "upload", key, store.put(key, sliced_payload(&body))).await.map(drop)
+async fn put_whole(
+    store: &Store,
+    key: &Path,
+    body: Bytes,
+    retry_policy: &RetryPolicy,
+) -> Result<()> {
+    with_transfer_retries(retry_policy, body.len() as u64, || async {
+        with_timeout(retry_policy, "upload", key, store.put(key, sliced_payload(&body)))
+            .await
+            .map(drop)
     })
     .await
 }
@@ -229,7 +237,7 @@ async fn complete_upload(
     upload: &mut dyn MultipartUpload,
     key: &Path,
     store: &Store,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
 ) -> Result<()> {
     let mut pending = retry_policy.watch.start_request(0);
     let completed = pending
@@ -242,7 +250,8 @@ async fn complete_upload(
 
     let may_have_succeeded =
         !error.is_permanent() || error.store_fault() == Some(StoreFault::Missing);
-    if may_have_succeeded && in_time(retry_policy, "stat", key, store.head(key)).await.is_ok() {
+    if may_have_succeeded && with_timeout(retry_policy, "stat", key, store.head(key)).await.is_ok()
+    {
         Ok(())
     } else {
         Err(error)
@@ -256,7 +265,7 @@ async fn send_parts(
     first: Bytes,
     mut incoming: PartReader,
     key: &Path,
-    retry_policy: &Patience,
+    retry_policy: &RetryPolicy,
 ) -> Result<()> {
     let mut put = |in_flight: &mut JoinSet<Result<()>>, body: Bytes| {
         let part = upload.put_part(sliced_payload(&body));
@@ -279,7 +288,7 @@ async fn send_parts(
                 }
             },
             Some(part_result) = in_flight.join_next() => {
-                joined(part_result)?;
+                flatten_join_result(part_result)?;
                 // The permit is not needed if the writer has already finished.
                 let _ = incoming.permits.try_send(());
             }
@@ -290,7 +299,12 @@ async fn send_parts(
 
 /// Uploads one part. The backend's client does the retries, because only the client can resend a
 /// part under the same part number.
-async fn send_part(part: UploadPart, key: Path, retry_policy: Patience, size: u64) -> Result<()> {
+async fn send_part(
+    part: UploadPart,
+    key: Path,
+    retry_policy: RetryPolicy,
+    size: u64,
+) -> Result<()> {
     let mut pending = retry_policy.watch.start_request(size);
     let result = pending.track(with_total_timeout(&retry_policy, "upload", &key, part)).await;
     if result.is_ok() {
@@ -322,7 +336,7 @@ async fn clean_up(
         let cause = match tokio::time::timeout(ABORT_REQUEST_TIMEOUT, upload.abort()).await {
             Ok(Ok(())) => break,
             // The upload no longer exists.
-            Ok(Err(error)) if StoreFault::of(&error) == StoreFault::Missing => break,
+            Ok(Err(error)) if StoreFault::from_error(&error) == StoreFault::Missing => break,
             Ok(Err(error)) => error.to_string(),
             Err(_) => "timed out".to_owned(),
         };
@@ -359,7 +373,7 @@ impl RangeSize {
     const LOCAL: Self = Self(512 << 10);
 
     /// Returns the range size for the backend at `location`.
-    pub(crate) const fn of(location: &Location) -> Self {
+    pub(crate) const fn for_location(location: &Location) -> Self {
         if location.is_local() { Self::LOCAL } else { Self::REMOTE }
     }
 
@@ -387,7 +401,7 @@ impl PartSize {
     const LOCAL: Self = Self(1 << 20);
 
     /// Returns the part size for the backend at `location`.
-    pub(crate) const fn of(location: &Location) -> Self {
+    pub(crate) const fn for_location(location: &Location) -> Self {
         if location.is_local() { Self::LOCAL } else { Self::REMOTE }
     }
 

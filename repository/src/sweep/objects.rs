@@ -14,13 +14,13 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
-use super::{SweepItem, SweepOptions, Swept};
+use super::{SweepItem, SweepOptions, SweepSummary};
 use crate::error::{Error, Result, StoreFault};
 use crate::inventory::{Inventory, StoredObject};
 use crate::layout;
-use crate::ledger::{Page, PageRead, RecordedDeletions};
+use crate::ledger::{PageRead, PageSummary, RecordedDeletions};
 use crate::repository::Repository;
-use crate::sign::MAX_TEXT;
+use crate::sign::MAX_MINISIGN_FILE_BYTES;
 
 impl Repository {
     /// Deletes a snapshot by copying its manifest and signature to a tombstone under `deleted/`,
@@ -44,7 +44,7 @@ impl Repository {
         ignore_holds: bool,
     ) -> Result<PruneOutcome> {
         let hold = self.hold_of(cluster, id, now).await?;
-        if !ignore_holds && hold.as_ref().is_some_and(|hold| hold.holding().is_some()) {
+        if !ignore_holds && hold.as_ref().is_some_and(|hold| hold.hold_description().is_some()) {
             return Ok(PruneOutcome::Held);
         }
 
@@ -54,11 +54,13 @@ impl Repository {
             }
             other => other?,
         };
-        if !recorded.has(id, &bytes) || !self.write_tombstone(cluster, id, bytes.clone()).await? {
+        if !recorded.contains(id, &bytes)
+            || !self.write_tombstone(cluster, id, bytes.clone()).await?
+        {
             return Ok(PruneOutcome::Withheld);
         }
 
-        if self.erase_surely(&layout::manifest(cluster, id)).await? == PruneOutcome::Withheld {
+        if self.erase_and_verify(&layout::manifest(cluster, id)).await? == PruneOutcome::Withheld {
             // The snapshot still exists, so it must not have a tombstone.
             self.erase(&layout::tombstone_signature(cluster, id)).await?;
             self.erase(&layout::tombstone(cluster, id)).await?;
@@ -68,7 +70,7 @@ impl Repository {
         // Check for a hold that was placed in the meantime. The writer of a hold checks afterward
         // that the snapshot still exists, so one of the two sides detects the race.
         let new_hold = if ignore_holds { None } else { self.hold_of(cluster, id, now).await? };
-        if new_hold.is_some_and(|hold| hold.holding().is_some()) {
+        if new_hold.is_some_and(|hold| hold.hold_description().is_some()) {
             self.create(&layout::manifest(cluster, id), &bytes).await?;
             self.erase(&layout::tombstone_signature(cluster, id)).await?;
             self.erase(&layout::tombstone(cluster, id)).await?;
@@ -91,7 +93,7 @@ impl Repository {
         manifest: Bytes,
     ) -> Result<bool> {
         let key = layout::signature(cluster, id);
-        let read = self.read_small(&key, MAX_TEXT).await;
+        let read = self.read_small(&key, MAX_MINISIGN_FILE_BYTES).await;
         let signature = match read {
             Ok(signature) => Some(signature),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
@@ -130,8 +132,8 @@ impl Repository {
 
     /// Deletes one object, and verifies that it is gone. The outcome is [`PruneOutcome::Withheld`]
     /// if the object still exists although the storage backend reported success.
-    pub(super) async fn erase_surely(&self, key: &Path) -> Result<PruneOutcome> {
-        classify_object_deletion(self.remove(key).await)
+    pub(super) async fn erase_and_verify(&self, key: &Path) -> Result<PruneOutcome> {
+        classify_object_deletion(self.delete_and_verify(key).await)
     }
 }
 
@@ -162,7 +164,7 @@ pub(super) fn classify_deletion(erased: Result<()>) -> Result<PruneOutcome> {
 /// permission, an object lock, a policy (which some backends report as a conflict), or an
 /// acknowledged request that had no effect.
 fn is_refusal(error: &Error) -> bool {
-    let withheld = |fault: StoreFault| fault.is_withheld() || fault == StoreFault::NotAsWritten;
+    let withheld = |fault: StoreFault| fault.is_protected() || fault == StoreFault::NotAsWritten;
     error.store_fault().is_some_and(withheld)
 }
 
@@ -195,7 +197,7 @@ impl Repository {
         inventory: &Inventory,
         has_tombstone: impl Fn(&SnapshotId) -> bool,
         options: SweepOptions,
-        swept: &mut Swept,
+        swept: &mut SweepSummary,
     ) -> Result<()> {
         // An unreadable manifest may link to an entry on any page.
         if inventory.incomplete {
@@ -213,7 +215,7 @@ impl Repository {
         let oldest = existing.chain(recoverable).map(SnapshotId::time).min();
 
         let ledger = self.ledger(cluster).await?;
-        let mut needed = ledger.needed(inventory, oldest);
+        let mut needed = ledger.needed_entries(inventory, oldest);
         if objects.has_copies {
             needed.extend(ledger.deleted_since(grace.now - REPLICA_LOG_RETENTION));
         }
@@ -233,11 +235,11 @@ impl Repository {
 
         let old_pages =
             ledger.pages.iter().filter(|page| grace.passed(objects, page.stored.modified));
-        let (needed_pages, obsolete_pages): (Vec<&Page>, Vec<&Page>) =
-            old_pages.partition(|page| page.has_any(&needed, &changes));
+        let (needed_pages, obsolete_pages): (Vec<&PageSummary>, Vec<&PageSummary>) =
+            old_pages.partition(|page| page.has_needed_entries(&needed, &changes));
         self.erase_all(cluster, pages_to_sweep_items(&obsolete_pages), options, swept).await?;
 
-        let signatures = ledger.lone_signatures.iter();
+        let signatures = ledger.orphaned_signatures.iter();
         let signatures = signatures.filter(|(_, stored)| grace.passed(objects, stored.modified));
         let signatures = signatures.map(|(key, stored)| ledger_sweep_item(key.clone(), *stored));
         self.erase_all(cluster, signatures.collect(), options, swept).await?;
@@ -264,7 +266,9 @@ impl Repository {
         let other_pages = entries.chunks(MAX_ENTRIES).skip(1).map(|chunk| (chunk, &[][..]));
         let mut written = BTreeSet::new();
         for page in iter::once(first_page).chain(other_pages) {
-            let Some(key) = self.write_page(cluster, page, grace.now).await? else { return Ok(()) };
+            let Some(key) = self.write_ledger_page(cluster, page, grace.now).await? else {
+                return Ok(());
+            };
             written.insert(key);
         }
 
@@ -278,13 +282,13 @@ impl Repository {
     async fn read_needed_entries(
         &self,
         cluster: &ClusterName,
-        pages: &[&Page],
+        pages: &[&PageSummary],
         needed: &BTreeSet<Sha256Digest>,
     ) -> Result<Vec<LedgerEntry>> {
         let mut entries = BTreeMap::new();
         for page in pages {
             // A page that has disappeared was merged into another page by a concurrent process.
-            let read = self.ledger_page(cluster, &page.key).await?;
+            let read = self.read_ledger_page(cluster, &page.key).await?;
             let PageRead::Usable(page) = read else { continue };
             for entry in page.snapshots {
                 if needed.contains(&entry.manifest_sha256) {
@@ -301,7 +305,7 @@ impl Repository {
 }
 
 /// Returns the items that delete `pages` and their signatures.
-fn pages_to_sweep_items(pages: &[&Page]) -> Vec<SweepItem> {
+fn pages_to_sweep_items(pages: &[&PageSummary]) -> Vec<SweepItem> {
     let mut items = Vec::new();
     for page in pages {
         items.push(ledger_sweep_item(page.key.clone(), page.stored));

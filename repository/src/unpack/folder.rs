@@ -18,9 +18,9 @@ use tokio::runtime::Handle;
 
 use super::peek::{Content, Head, MAX_HEAD_BYTES};
 use crate::error::{Error, Result, StoreFault};
-use crate::store::fetch::Object;
+use crate::store::fetch::RangeReader;
 use crate::store::location::{Location, StoreKind, StoreOptions};
-use crate::store::retry::{Patience, in_time, retried};
+use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
 use crate::store::upload::RangeSize;
 use crate::store::{self, Store, objects};
 
@@ -45,7 +45,7 @@ const SHORT_HEAD_BYTES: u64 = 2 << 10;
 pub struct Folder {
     store: Store,
     location: Location,
-    retry_policy: Patience,
+    retry_policy: RetryPolicy,
     skipped_keys: Arc<AtomicU64>,
 }
 
@@ -176,9 +176,9 @@ impl Folder {
         let skipped_keys = Arc::default();
         let options =
             StoreOptions { skipped_keys: Some(Arc::clone(&skipped_keys)), ..options.clone() };
-        let store = store::reach(location, &options, false).await?.store;
+        let store = store::open_store(location, &options, false).await?.store;
         let location = location.clone();
-        let retry_policy = store::patience(&options);
+        let retry_policy = store::retry_policy(&options);
         Ok(Self { store, location, retry_policy, skipped_keys })
     }
 
@@ -201,7 +201,7 @@ impl Folder {
             return self.run_file_operation(root, walk).await;
         }
 
-        let listed = retried(&self.retry_policy, || self.list_bucket(is_snapshot_name)).await;
+        let listed = with_retries(&self.retry_policy, || self.list_bucket(is_snapshot_name)).await;
         listed.map_err(|error| match error.store_fault() {
             Some(StoreFault::NoBucket) => {
                 Error::BucketMissing { location: self.location.to_string() }
@@ -215,7 +215,7 @@ impl Folder {
         let mut listing = FolderListing::default();
         self.skipped_keys.store(0, Ordering::Relaxed);
 
-        let mut entries = objects::under(self.store.as_ref(), &root, &self.retry_policy);
+        let mut entries = objects::list_prefix(self.store.as_ref(), &root, &self.retry_policy);
         while !listing.is_cut_short()
             && let Some(entry) = entries.next().await
         {
@@ -235,9 +235,9 @@ impl Folder {
     /// # Errors
     /// Returns [`Error::Store`] or [`Error::File`] if the file cannot be read.
     pub async fn head(&self, file: &ListedFile) -> Result<Head> {
-        let head = Head::of(&self.read_first_bytes(file, SHORT_HEAD_BYTES).await?);
+        let head = Head::from_first_bytes(&self.read_first_bytes(file, SHORT_HEAD_BYTES).await?);
         if head.content == Content::Unknown && head.layers.last() == Some(&"zst") {
-            Ok(Head::of(&self.read_first_bytes(file, MAX_HEAD_BYTES).await?))
+            Ok(Head::from_first_bytes(&self.read_first_bytes(file, MAX_HEAD_BYTES).await?))
         } else {
             Ok(head)
         }
@@ -258,8 +258,9 @@ impl Folder {
         }
         let key = object_key(file)?;
         let end = count.min(file.size);
-        let read = || in_time(&self.retry_policy, "read", &key, self.store.get_range(&key, 0..end));
-        retried(&self.retry_policy, read).await
+        let read =
+            || with_timeout(&self.retry_policy, "read", &key, self.store.get_range(&key, 0..end));
+        with_retries(&self.retry_policy, read).await
     }
 
     /// Streams the contents of an object in a bucket.
@@ -269,8 +270,8 @@ impl Folder {
     /// [`Error::SizeMismatch`] if the object has changed since it was listed.
     pub async fn download(&self, file: &ListedFile) -> Result<BoxStream<'static, Result<Bytes>>> {
         let store = Arc::clone(&self.store);
-        let range_size = RangeSize::of(&self.location);
-        let object = Object::open(
+        let range_size = RangeSize::for_location(&self.location);
+        let object = RangeReader::open(
             store,
             object_key(file)?,
             file.size,
@@ -289,7 +290,8 @@ impl Folder {
                 return Ok((metadata.len(), modification_time(&metadata)));
             }
             let key = object_key(file)?;
-            let metadata = in_time(&self.retry_policy, "stat", &key, self.store.head(&key)).await?;
+            let metadata =
+                with_timeout(&self.retry_policy, "stat", &key, self.store.head(&key)).await?;
             Ok((metadata.size, metadata.last_modified))
         };
 
@@ -315,7 +317,8 @@ impl Folder {
         let path = path.display().to_string();
 
         let task = tokio::task::spawn_blocking(move || work(&owned_path));
-        let joined = in_time(&self.retry_policy, "read", &path, async { Ok(task.await) }).await?;
+        let joined =
+            with_timeout(&self.retry_policy, "read", &path, async { Ok(task.await) }).await?;
         let result = joined.map_err(|error| Error::Worker(error.to_string()))?;
         result.map_err(|source| Error::File { path, source })
     }

@@ -263,13 +263,13 @@ fn holes_count_towards_the_unpacking_limit() {
 #[test]
 fn only_the_extended_timestamp_of_a_zip_is_utc() {
     let mut zip = build_zip(&[("a.db", b"x")]);
-    let head = Head::of(&zip);
+    let head = Head::from_first_bytes(&zip);
     assert_eq!((head.time, head.local_time.is_some()), (None, true));
 
     let field = [&b"UT\x05\0\x01"[..], &1_713_498_563_u32.to_le_bytes()].concat();
     zip[28] = 9;
     zip.splice(34..34, field);
-    assert_eq!(Head::of(&zip).time.map(|time| time.timestamp()), Some(1_713_498_563));
+    assert_eq!(Head::from_first_bytes(&zip).time.map(|time| time.timestamp()), Some(1_713_498_563));
 }
 
 #[test]
@@ -287,10 +287,10 @@ fn truncation_is_not_inferred_from_the_text_of_an_error() {
     let payload = payload();
     for file in [gzip(&payload), build_zip(&[("snapshot.db", &payload)])] {
         let error = dir.unpack(&file[..file.len() / 2]).unwrap_err();
-        assert!(ends_early(&error), "{error}");
+        assert!(is_truncated(&error), "{error}");
     }
 
-    assert!(!ends_early(&Error::damaged("a.zip", "the entry `it ends early` is corrupt")));
+    assert!(!is_truncated(&Error::damaged("a.zip", "the entry `it ends early` is corrupt")));
 }
 
 #[test]

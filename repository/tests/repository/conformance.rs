@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use crate::support::s3::S3Server;
-use crate::support::{Keys, drain, id, info, noise, options, save, text, time};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, read_image_to_end, save,
+    test_repository_info, test_seal_options, time_at_hour,
+};
 use etcdr_repository::{
     Chain, Error, Identities, Location, PublicKey, Repository, SealOptions, SigningKey,
-    SnapshotName, StoreOptions, SweepOptions, Swept, keys, sign,
+    SnapshotName, StoreOptions, SweepOptions, SweepSummary, keys, sign,
 };
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{PruneOutcome, SignatureState, SweptKind};
 use etcdr_schemas::repository::{AgentRecipients, RepositoryInfo};
-use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, ReadAt, Sha256Digest};
+use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, ReadAt, Sha256Digest};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -51,18 +54,21 @@ impl TestStore {
                 name.to_string_lossy().contains(".part") || name.to_string_lossy().contains('#')
             })
             .count();
-        on_disk + self.server.as_ref().map_or(0, |server| server.leftovers().len())
+        on_disk + self.server.as_ref().map_or(0, |server| server.incomplete_upload_files().len())
     }
 }
 
 /// Initializes one repository on each kind of storage backend.
-async fn init_on_all_backends(keys: &Keys) -> Vec<(Repository, Option<TestStore>)> {
-    let memory = crate::support::init(Arc::new(InMemory::new()), keys).await;
+async fn init_on_all_backends(keys: &AgeKeys) -> Vec<(Repository, Option<TestStore>)> {
+    let memory = crate::support::init_test_repository(Arc::new(InMemory::new()), keys).await;
     let mut repositories = vec![(memory, None)];
     for backend in [TestStore::disk(), TestStore::s3().await] {
         let created =
-            Repository::init(&backend.location, &backend.options, info(keys)).await.unwrap();
-        let expected_info = RepositoryInfo { conditional_writes: Some(true), ..info(keys) };
+            Repository::init(&backend.location, &backend.options, test_repository_info(keys))
+                .await
+                .unwrap();
+        let expected_info =
+            RepositoryInfo { conditional_writes: Some(true), ..test_repository_info(keys) };
         assert_eq!(created.info(), &expected_info);
         let opened = Repository::open(&backend.location, &backend.options).await.unwrap();
         assert_eq!(opened.info(), &expected_info);
@@ -79,7 +85,7 @@ async fn check_content(
     expected: &[u8],
 ) {
     let image = repository.open_image(&manifest.image, identities).await.unwrap();
-    let (actual, error) = drain(&image).await;
+    let (actual, error) = read_image_to_end(&image).await;
     assert_eq!(error, None);
     assert!(actual == expected);
 
@@ -118,50 +124,54 @@ async fn check_content(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn saved_snapshots_can_be_listed_and_read() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     // Less than one frame, exactly one frame, one frame plus a byte, and several upload parts.
     let sizes = [33, 4 << 20, (4 << 20) + 1, 20 << 20];
     for (repository, backend) in init_on_all_backends(&keys).await {
         let cluster = ClusterName::default();
         for (hour, size) in (0..).zip(sizes) {
-            let data = noise(size, hour);
-            let manifest = save(&repository, hour, &data, options(&keys), None).await.unwrap();
+            let data = incompressible_bytes(size, hour);
+            let manifest =
+                save(&repository, hour, &data, test_seal_options(&keys), None).await.unwrap();
             assert!(manifest.image.key.ends_with(".db.zst.age"), "{}", manifest.image.key);
-            repository.verify_object(&manifest.image, &Hidden).await.unwrap();
-            let loaded = repository.manifest(&cluster, &id(hour)).await.unwrap();
+            repository.verify_object(&manifest.image, &NoProgress).await.unwrap();
+            let loaded = repository.manifest(&cluster, &id_at_hour(hour)).await.unwrap();
             assert_eq!(loaded.manifest, manifest);
             assert_eq!(loaded.signature, SignatureState::Unsigned);
             check_content(&repository, &manifest, &keys.identities, &data).await;
         }
 
         let listing = repository.list(&cluster).await.unwrap();
-        assert_eq!(listing.ids, [id(3), id(2), id(1), id(0)]);
+        assert_eq!(listing.ids, [id_at_hour(3), id_at_hour(2), id_at_hour(1), id_at_hour(0)]);
         assert_eq!(repository.clusters().await.unwrap(), std::slice::from_ref(&cluster));
         let name: SnapshotName = "@r1001".parse().unwrap();
-        assert_eq!(repository.resolve(&cluster, &name, time(99)).await.unwrap(), id(1));
+        assert_eq!(
+            repository.resolve(&cluster, &name, time_at_hour(99)).await.unwrap(),
+            id_at_hour(1)
+        );
 
         let (good, unusable) = repository.manifests(&cluster, &listing.ids).await;
         assert_eq!((good.len(), unusable.len()), (4, 0));
         assert_eq!(repository.chain(&good[3]).await.unwrap(), Chain::First);
-        assert_eq!(repository.chain(&good[0]).await.unwrap(), Chain::Follows(id(2)));
+        assert_eq!(repository.chain(&good[0]).await.unwrap(), Chain::Follows(id_at_hour(2)));
         assert_eq!(backend.map_or(0, |backend| backend.leftover_count()), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_id_can_be_committed_only_once() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for (repository, _backend) in init_on_all_backends(&keys).await {
-        let data = text(100_000);
-        let first = save(&repository, 1, &data, options(&keys), None).await.unwrap();
-        let error = save(&repository, 1, &data, options(&keys), None).await.unwrap_err();
+        let data = compressible_bytes(100_000);
+        let first = save(&repository, 1, &data, test_seal_options(&keys), None).await.unwrap();
+        let error = save(&repository, 1, &data, test_seal_options(&keys), None).await.unwrap_err();
         assert_eq!(error.exit_code(), ExitCode::Claimed, "{error}");
 
         let mut other = first.clone();
         other.tool_version = "other".to_owned();
         let error = repository.commit(other, None).await.unwrap_err();
         assert!(matches!(error, Error::AlreadyExists { .. }), "{error}");
-        let loaded = repository.manifest(&ClusterName::default(), &id(1)).await.unwrap();
+        let loaded = repository.manifest(&ClusterName::default(), &id_at_hour(1)).await.unwrap();
         assert_eq!(loaded.manifest, first);
 
         // An identical existing manifest indicates a write whose response was lost, not a conflict.
@@ -171,10 +181,10 @@ async fn snapshot_id_can_be_committed_only_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_init_fails_and_missing_repositories_are_reported() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for (repository, backend) in init_on_all_backends(&keys).await {
         let Some(backend) = backend else { continue };
-        let mut other = info(&keys);
+        let mut other = test_repository_info(&keys);
         other.repository_id = "f".repeat(32);
         let error = Repository::init(&backend.location, &backend.options, other).await.unwrap_err();
         assert!(matches!(&error, Error::AlreadyRepository { .. }), "{error}");
@@ -191,7 +201,8 @@ async fn second_init_fails_and_missing_repositories_are_reported() {
     }
 
     let parentless: Location = "/no/such/directory".parse().unwrap();
-    let created = Repository::init(&parentless, &backend.options, info(&keys)).await;
+    let created =
+        Repository::init(&parentless, &backend.options, test_repository_info(&keys)).await;
     assert!(matches!(created, Err(Error::ParentMissing { .. })));
 }
 
@@ -199,8 +210,12 @@ async fn second_init_fails_and_missing_repositories_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_written_after_the_disk_is_unmounted() {
     let backend = TestStore::disk();
-    let repository =
-        Repository::init(&backend.location, &backend.options, info(&Keys::new())).await;
+    let repository = Repository::init(
+        &backend.location,
+        &backend.options,
+        test_repository_info(&AgeKeys::new()),
+    )
+    .await;
     let repository = repository.unwrap();
     let url = backend.location.to_string();
     let root = std::path::Path::new(url.trim_start_matches("file://"));
@@ -223,7 +238,7 @@ async fn nothing_is_written_after_the_disk_is_unmounted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn init_requires_recipients_unless_explicitly_unencrypted() {
     let backend = TestStore::disk();
-    let mut info = info(&Keys::new());
+    let mut info = test_repository_info(&AgeKeys::new());
     info.recipients.clear();
     let result = Repository::init(&backend.location, &backend.options, info.clone()).await;
     assert!(matches!(result, Err(Error::NoRecipients)));
@@ -233,7 +248,7 @@ async fn init_requires_recipients_unless_explicitly_unencrypted() {
     let created = Repository::init(&backend.location, &backend.options, info).await.unwrap();
     assert!(created.default_recipients().unwrap().is_none());
 
-    let data = text(9_000_000);
+    let data = compressible_bytes(9_000_000);
     let plain = SealOptions::new(created.default_recipients().unwrap());
     let manifest = save(&created, 0, &data, plain, None).await.unwrap();
     assert!(manifest.image.key.ends_with(".db.zst"), "{}", manifest.image.key);
@@ -242,12 +257,12 @@ async fn init_requires_recipients_unless_explicitly_unencrypted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standard_age_and_zstd_decode_an_image() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let store = Arc::new(InMemory::new());
-    let repository = crate::support::init(store.clone(), &keys).await;
+    let repository = crate::support::init_test_repository(store.clone(), &keys).await;
     let pair = keys::generate();
     let recipients = etcdr_repository::Recipients::parse(&[&pair.recipient]).unwrap();
-    let data = text(9_000_000);
+    let data = compressible_bytes(9_000_000);
     let seal_options = SealOptions::new(Some(recipients));
     let manifest = save(&repository, 0, &data, seal_options, None).await.unwrap();
 
@@ -264,7 +279,7 @@ async fn standard_age_and_zstd_decode_an_image() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn signatures_are_enforced_if_a_public_key_is_configured() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let own_pair = sign::generate().unwrap();
     let other_pair = sign::generate().unwrap();
     let signer = SigningKey::parse(&own_pair.secret_file, "s").unwrap();
@@ -272,25 +287,26 @@ async fn signatures_are_enforced_if_a_public_key_is_configured() {
     let cluster = ClusterName::default();
 
     for (repository, _backend) in init_on_all_backends(&keys).await {
-        let data = text(50_000);
-        save(&repository, 0, &data, options(&keys), None).await.unwrap();
-        save(&repository, 1, &data, options(&keys), Some(&signer)).await.unwrap();
-        let state = repository.manifest(&cluster, &id(1)).await.unwrap().signature;
+        let data = compressible_bytes(50_000);
+        save(&repository, 0, &data, test_seal_options(&keys), None).await.unwrap();
+        save(&repository, 1, &data, test_seal_options(&keys), Some(&signer)).await.unwrap();
+        let state = repository.manifest(&cluster, &id_at_hour(1)).await.unwrap().signature;
         assert_eq!(state, SignatureState::NotChecked);
         let listing = repository.list(&cluster).await.unwrap();
-        let is_signed =
-            |hour| listing.shown.get(&id(hour)).is_some_and(|stamps| stamps.signature.is_some());
+        let is_signed = |hour| {
+            listing.shown.get(&id_at_hour(hour)).is_some_and(|stamps| stamps.signature.is_some())
+        };
         assert!(is_signed(1) && !is_signed(0));
 
         let strict = repository.clone().with_public_key(public_key(&own_pair));
-        let state = strict.manifest(&cluster, &id(1)).await.unwrap().signature;
+        let state = strict.manifest(&cluster, &id_at_hour(1)).await.unwrap().signature;
         assert_eq!(state, SignatureState::Verified);
-        let unsigned = strict.manifest(&cluster, &id(0)).await.unwrap_err();
+        let unsigned = strict.manifest(&cluster, &id_at_hour(0)).await.unwrap_err();
         assert!(matches!(unsigned, Error::Unsigned { .. }), "{unsigned}");
         assert_eq!(unsigned.exit_code(), ExitCode::Key);
 
         let with_wrong_key = repository.clone().with_public_key(public_key(&other_pair));
-        let mismatch = with_wrong_key.manifest(&cluster, &id(1)).await.unwrap_err();
+        let mismatch = with_wrong_key.manifest(&cluster, &id_at_hour(1)).await.unwrap_err();
         assert!(matches!(mismatch, Error::BadSignature { .. }), "{mismatch}");
         let (good, unusable) = strict.manifests(&cluster, &listing.ids).await;
         assert_eq!((good.len(), unusable.len()), (1, 1));
@@ -299,21 +315,23 @@ async fn signatures_are_enforced_if_a_public_key_is_configured() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn orphan_image_is_not_listed_and_missing_image_is_corruption() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for (repository, backend) in init_on_all_backends(&keys).await {
         let cluster = ClusterName::default();
-        let mut upload =
-            repository.begin_image(&cluster, options(&keys), id(5).time(), 5, ()).await.unwrap();
-        upload.write(text(40_000).into()).await.unwrap();
+        let mut upload = repository
+            .begin_image(&cluster, test_seal_options(&keys), id_at_hour(5).time(), 5, ())
+            .await
+            .unwrap();
+        upload.write(compressible_bytes(40_000).into()).await.unwrap();
         let (staged, ()) = upload.finish().await.unwrap();
         assert!(repository.list(&cluster).await.unwrap().ids.is_empty());
 
-        let stored = repository.publish_image(staged, &id(5)).await.unwrap();
+        let stored = repository.publish_image(staged, &id_at_hour(5)).await.unwrap();
         let verified = repository.read_back(&stored).await.unwrap();
-        let image = verified.describe(Sha256Digest::of(&text(40_000)));
+        let image = verified.describe(Sha256Digest::of(&compressible_bytes(40_000)));
         repository.discard(stored).await.unwrap();
 
-        let error = repository.verify_object(&image, &Hidden).await.unwrap_err();
+        let error = repository.verify_object(&image, &NoProgress).await.unwrap_err();
         assert!(matches!(error, Error::ImageMissing { .. }), "{error}");
         assert_eq!(error.exit_code(), ExitCode::Damaged);
         let error = repository.open_image(&image, &keys.identities).await.err().unwrap();
@@ -324,13 +342,14 @@ async fn orphan_image_is_not_listed_and_missing_image_is_corruption() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_uploads_leave_nothing_in_the_store() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for (repository, backend) in init_on_all_backends(&keys).await {
         let cluster = ClusterName::default();
-        let data = noise(20 << 20, 1);
+        let data = incompressible_bytes(20 << 20, 1);
         for abort_explicitly in [true, false] {
-            let started =
-                repository.begin_image(&cluster, options(&keys), id(1).time(), 1, ()).await;
+            let started = repository
+                .begin_image(&cluster, test_seal_options(&keys), id_at_hour(1).time(), 1, ())
+                .await;
             let mut upload = started.unwrap();
             for chunk in data.chunks(1 << 20) {
                 upload.write(chunk.to_vec().into()).await.unwrap();
@@ -360,24 +379,26 @@ async fn dropped_uploads_leave_nothing_in_the_store() {
 /// Uploads one part and then leaks the upload, as a killed process would.
 async fn abandon_upload(store: &dyn ObjectStore, key: &str) {
     let mut upload = store.put_multipart(&Path::from(key)).await.unwrap();
-    upload.put_part(noise(5 << 20, 1).into()).await.unwrap();
+    upload.put_part(incompressible_bytes(5 << 20, 1).into()).await.unwrap();
     std::mem::forget(upload);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_aborts_only_the_abandoned_uploads_of_its_cluster() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let cluster = ClusterName::default();
-    let data = text(50_000);
+    let data = compressible_bytes(50_000);
     for backend in [TestStore::disk(), TestStore::s3().await] {
-        let repository = Repository::init(&backend.location, &backend.options, info(&keys)).await;
+        let repository =
+            Repository::init(&backend.location, &backend.options, test_repository_info(&keys))
+                .await;
         let repository = repository.unwrap();
         let (raw_store, root): (Arc<dyn ObjectStore>, _) = match &backend.dir {
             Some(dir) => (Arc::new(LocalFileSystem::new_with_prefix(dir).unwrap()), "repository"),
             None => (Arc::new(backend.server.as_ref().unwrap().client()), "some/prefix"),
         };
 
-        let manifest = save(&repository, 1, &data, options(&keys), None).await.unwrap();
+        let manifest = save(&repository, 1, &data, test_seal_options(&keys), None).await.unwrap();
         for key in [
             "default/images/20261122T070000Z-00000001.part",
             "default/images/20261122T070000Z-00000002.part",
@@ -395,7 +416,7 @@ async fn sweep_aborts_only_the_abandoned_uploads_of_its_cluster() {
         let sweep = async |age: chrono::Duration, dry_run: bool| {
             // Ages are measured by the backend's clock, so a local time far in the future has no
             // effect.
-            let now = id(1).time() + chrono::Duration::days(36_500);
+            let now = id_at_hour(1).time() + chrono::Duration::days(36_500);
             let sweep_options = SweepOptions { now, age, dry_run };
             let inventory = repository.inventory(&cluster).await.unwrap();
             repository.sweep(&cluster, &inventory, sweep_options).await.unwrap()
@@ -405,7 +426,7 @@ async fn sweep_aborts_only_the_abandoned_uploads_of_its_cluster() {
         assert_eq!(sweep(chrono::Duration::hours(1), false).await.gone, (0, 0));
         assert_eq!(backend.leftover_count(), initial_leftovers);
 
-        let summary = |swept: &Swept| {
+        let summary = |swept: &SweepSummary| {
             let mut keys: Vec<_> =
                 swept.objects.iter().map(|object| (object.key.clone(), object.kind)).collect();
             keys.sort();
@@ -431,34 +452,36 @@ async fn sweep_aborts_only_the_abandoned_uploads_of_its_cluster() {
         )
         .await;
         for code in ["AccessDenied", "NotImplemented"] {
-            server.refusals.refuse("ListMultipartUploads", code, 1);
+            server.interceptor.reject("ListMultipartUploads", code, 1);
             assert_eq!(sweep(chrono::Duration::zero(), false).await.gone, (0, 0), "{code}");
         }
 
-        server.refusals.refuse("ListMultipartUploads", "InternalError", 2);
-        server.refusals.refuse("AbortMultipartUpload", "AccessDenied", 1);
+        server.interceptor.reject("ListMultipartUploads", "InternalError", 2);
+        server.interceptor.reject("AbortMultipartUpload", "AccessDenied", 1);
         assert_eq!(sweep(chrono::Duration::zero(), false).await.withheld, 1);
-        server.refusals.refuse("AbortMultipartUpload", "InternalError", 2);
+        server.interceptor.reject("AbortMultipartUpload", "InternalError", 2);
         assert_eq!(sweep(chrono::Duration::zero(), false).await.gone.0, 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_abort_of_an_upload_is_retried() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let backend = TestStore::s3().await;
     let server = backend.server.as_ref().unwrap();
     let repository =
-        Repository::init(&backend.location, &backend.options, info(&keys)).await.unwrap();
+        Repository::init(&backend.location, &backend.options, test_repository_info(&keys))
+            .await
+            .unwrap();
 
     let started_at = std::time::Instant::now();
-    server.refusals.refuse("AbortMultipartUpload", "AccessDenied", 1);
+    server.interceptor.reject("AbortMultipartUpload", "AccessDenied", 1);
     // A rejection that arrives before the part has been sent breaks the connection, which causes a
     // retry.
-    server.refusals.refuse("UploadPart", "AccessDenied", 100);
+    server.interceptor.reject("UploadPart", "AccessDenied", 100);
 
-    let data = noise(20 << 20, 1);
-    assert!(save(&repository, 1, &data, options(&keys), None).await.is_err());
+    let data = incompressible_bytes(20 << 20, 1);
+    assert!(save(&repository, 1, &data, test_seal_options(&keys), None).await.is_err());
     assert_eq!(backend.leftover_count(), 0, "after {:?}", started_at.elapsed());
     assert!(repository.list(&ClusterName::default()).await.unwrap().ids.is_empty());
 }
@@ -466,16 +489,18 @@ async fn rejected_abort_of_an_upload_is_retried() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: slow"]
 async fn transient_s3_errors_are_retried_and_access_denied_is_reported() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let backend = TestStore::s3().await;
-    let interceptor = backend.server.as_ref().unwrap().refusals.clone();
+    let interceptor = backend.server.as_ref().unwrap().interceptor.clone();
     // Allow enough time for the retries even on a busy host.
     let store_options =
         StoreOptions { retry_for: std::time::Duration::from_secs(30), ..backend.options.clone() };
     let repository =
-        Repository::init(&backend.location, &store_options, info(&keys)).await.unwrap();
+        Repository::init(&backend.location, &store_options, test_repository_info(&keys))
+            .await
+            .unwrap();
 
-    let data = noise(20 << 20, 3);
+    let data = incompressible_bytes(20 << 20, 3);
     for (hour, operation) in (0..).zip([
         "CreateMultipartUpload",
         "UploadPart",
@@ -483,21 +508,24 @@ async fn transient_s3_errors_are_retried_and_access_denied_is_reported() {
         "GetObject",
         "HeadObject",
     ]) {
-        interceptor.refuse(operation, "InternalError", 2);
-        let manifest = save(&repository, hour, &data, options(&keys), None).await.unwrap();
-        interceptor.refuse("GetObject", "SlowDown", 2);
+        interceptor.reject(operation, "InternalError", 2);
+        let manifest =
+            save(&repository, hour, &data, test_seal_options(&keys), None).await.unwrap();
+        interceptor.reject("GetObject", "SlowDown", 2);
         check_content(&repository, &manifest, &keys.identities, &data).await;
         interceptor.clear();
     }
 
     for operation in ["CreateMultipartUpload", "UploadPart", "CompleteMultipartUpload", "PutObject"]
     {
-        interceptor.refuse(operation, "AccessDenied", usize::MAX);
-        let error = save(&repository, 9, &data, options(&keys), None).await.unwrap_err();
+        interceptor.reject(operation, "AccessDenied", usize::MAX);
+        let error = save(&repository, 9, &data, test_seal_options(&keys), None).await.unwrap_err();
         assert!(error.is_permanent(), "{operation}: {error}");
         assert!(error.to_string().contains("permission denied"), "{operation}: {error}");
         interceptor.clear();
-        assert!(!repository.list(&ClusterName::default()).await.unwrap().ids.contains(&id(9)));
+        assert!(
+            !repository.list(&ClusterName::default()).await.unwrap().ids.contains(&id_at_hour(9))
+        );
         assert!(backend.leftover_count() == 0, "{operation}");
         if operation != "PutObject" {
             continue;
@@ -506,14 +534,14 @@ async fn transient_s3_errors_are_retried_and_access_denied_is_reported() {
 
     // If the backend denies copies, the image stays under its staging key. Denied deletes do not
     // fail a save either.
-    interceptor.refuse("CopyObject", "AccessDenied", usize::MAX);
-    let manifest = save(&repository, 10, &data, options(&keys), None).await.unwrap();
+    interceptor.reject("CopyObject", "AccessDenied", usize::MAX);
+    let manifest = save(&repository, 10, &data, test_seal_options(&keys), None).await.unwrap();
     assert!(manifest.image.key.ends_with(".part"), "{}", manifest.image.key);
     interceptor.clear();
 
-    interceptor.refuse("DeleteObjects", "AccessDenied", usize::MAX);
-    interceptor.refuse("DeleteObject", "AccessDenied", usize::MAX);
-    let manifest = save(&repository, 11, &data, options(&keys), None).await.unwrap();
+    interceptor.reject("DeleteObjects", "AccessDenied", usize::MAX);
+    interceptor.reject("DeleteObject", "AccessDenied", usize::MAX);
+    let manifest = save(&repository, 11, &data, test_seal_options(&keys), None).await.unwrap();
     check_content(&repository, &manifest, &keys.identities, &data).await;
 }
 
@@ -540,12 +568,13 @@ async fn unreachable_endpoint_is_not_reported_as_a_missing_repository() {
 #[test]
 fn random_access_reads_match_the_original_data() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     // Slightly more than seven frames, which exceeds the frame cache.
-    let data = noise((28 << 20) + 12_345, 5);
+    let data = incompressible_bytes((28 << 20) + 12_345, 5);
     let image = runtime.block_on(async {
-        let repository = crate::support::init(Arc::new(InMemory::new()), &keys).await;
-        let manifest = save(&repository, 0, &data, options(&keys), None).await.unwrap();
+        let repository =
+            crate::support::init_test_repository(Arc::new(InMemory::new()), &keys).await;
+        let manifest = save(&repository, 0, &data, test_seal_options(&keys), None).await.unwrap();
         repository.open_image(&manifest.image, &keys.identities).await.unwrap().random()
     });
 
@@ -562,17 +591,19 @@ fn random_access_reads_match_the_original_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn image_keeps_its_staging_key_on_backends_that_bill_for_deleted_objects() {
-    let keys = Keys::new();
-    let data = noise(100_000, 3);
+    let keys = AgeKeys::new();
+    let data = incompressible_bytes(100_000, 3);
     for (url, keeps_staging_key) in
         [("gs://bucket/x", true), ("az://container/x", true), ("memory:", false)]
     {
         let store = Arc::new(InMemory::new());
         let location = url.parse().unwrap();
-        let retry_policy = crate::support::patience();
+        let retry_policy = crate::support::test_retry_policy();
         let repository =
-            Repository::init_on(store, &location, retry_policy, info(&keys)).await.unwrap();
-        let manifest = save(&repository, 1, &data, options(&keys), None).await.unwrap();
+            Repository::init_on(store, &location, retry_policy, test_repository_info(&keys))
+                .await
+                .unwrap();
+        let manifest = save(&repository, 1, &data, test_seal_options(&keys), None).await.unwrap();
         assert_eq!(
             manifest.image.key.ends_with(".part"),
             keeps_staging_key,

@@ -3,12 +3,15 @@
 
 use std::sync::Arc;
 
-use crate::support::fault::{Fault, FaultStore, How};
-use crate::support::{Keys, drain, id, init, keys_in, manifest, noise, options, save, text};
+use crate::support::fault::{FailureMode, Fault, FaultStore};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, init_test_repository,
+    list_object_keys, read_image_to_end, save, test_manifest, test_seal_options,
+};
 use bytes::Bytes;
 use etcdr_repository::{BoxError, Error, Identities, Repository, SealOptions, Tap, layout};
 use etcdr_schemas::manifest::{Codec, Compression, Image, Manifest};
-use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, ReadAt, Sha256Digest};
+use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, ReadAt, Sha256Digest};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -18,26 +21,26 @@ struct Fixture {
     inner: Arc<InMemory>,
     store: FaultStore,
     repository: Repository,
-    keys: Keys,
+    keys: AgeKeys,
 }
 
 impl Fixture {
     async fn new() -> Self {
         let inner = Arc::new(InMemory::new());
-        let keys = Keys::new();
+        let keys = AgeKeys::new();
         let store = FaultStore::new(inner.clone());
-        let repository = init(Arc::new(store.clone()), &keys).await;
+        let repository = init_test_repository(Arc::new(store.clone()), &keys).await;
         Self { inner, store, repository, keys }
     }
 
     /// Asserts that the snapshot for `hour` is listed and intact exactly if its save succeeded, and
     /// that no upload remains open.
     async fn assert_consistent(&self, hour: u32, outcome: &Result<Manifest, Error>, context: &str) {
-        self.store.set(None);
+        self.store.set_fault(None);
         let ids = self.repository.list(&ClusterName::default()).await.unwrap().ids;
-        assert_eq!(ids.contains(&id(hour)), outcome.is_ok(), "{context}: {outcome:?}");
+        assert_eq!(ids.contains(&id_at_hour(hour)), outcome.is_ok(), "{context}: {outcome:?}");
         if let Ok(manifest) = outcome {
-            self.repository.verify_object(&manifest.image, &Hidden).await.unwrap();
+            self.repository.verify_object(&manifest.image, &NoProgress).await.unwrap();
         }
         assert_eq!(self.store.open_uploads().await, 0, "{context}");
     }
@@ -62,7 +65,7 @@ impl Fixture {
         let opened = self.repository.open_image(image, identities).await;
         let opened = opened.map_err(|error| error.to_string())?;
 
-        let (actual, error) = drain(&opened).await;
+        let (actual, error) = read_image_to_end(&opened).await;
         match error {
             None => {
                 assert!(actual == expected, "wrong bytes passed for right ones");
@@ -82,24 +85,27 @@ async fn failure_at_any_operation_leaves_no_incomplete_snapshot() {
     let fixture = Fixture::new().await;
     let mut hour = 0;
     // The first upload has one part, and the second has three.
-    for data in [text(300_000), noise(18 << 20, 1)] {
+    for data in [compressible_bytes(300_000), incompressible_bytes(18 << 20, 1)] {
         hour += 1;
-        fixture.store.set(None);
-        save(&fixture.repository, hour, &data, options(&fixture.keys), None).await.unwrap();
-        let operations = fixture.store.operations();
+        fixture.store.set_fault(None);
+        save(&fixture.repository, hour, &data, test_seal_options(&fixture.keys), None)
+            .await
+            .unwrap();
+        let operations = fixture.store.operation_count();
         assert!(operations >= 6, "{operations}");
 
         let exhaustive = data.len() < 1 << 20 || std::env::var_os("ETCDR_TEST_ROUNDS").is_some();
-        for (mode_index, mode) in (0..).zip(How::ALL) {
+        for (mode_index, mode) in (0..).zip(FailureMode::ALL) {
             // For the large upload, each operation fails in only one mode, unless
             // `ETCDR_TEST_ROUNDS` is set.
-            for operation in (0..operations)
-                .filter(|operation| exhaustive || operation % How::ALL.len() as u64 == mode_index)
-            {
+            for operation in (0..operations).filter(|operation| {
+                exhaustive || operation % FailureMode::ALL.len() as u64 == mode_index
+            }) {
                 hour += 1;
-                fixture.store.set(Some(Fault { from: operation, to: operation + 1, how: mode }));
+                fixture.store.set_fault(Some(Fault { from: operation, to: operation + 1, mode }));
                 let outcome =
-                    save(&fixture.repository, hour, &data, options(&fixture.keys), None).await;
+                    save(&fixture.repository, hour, &data, test_seal_options(&fixture.keys), None)
+                        .await;
                 fixture
                     .assert_consistent(
                         hour,
@@ -115,18 +121,22 @@ async fn failure_at_any_operation_leaves_no_incomplete_snapshot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn permanent_failure_is_reported_and_leaves_no_manifest() {
     let fixture = Fixture::new().await;
-    let data = noise(18 << 20, 2);
-    for (hour, mode) in (1..).zip([How::Denied, How::Full, How::Broken]) {
+    let data = incompressible_bytes(18 << 20, 2);
+    for (hour, mode) in
+        (1..).zip([FailureMode::PermissionDenied, FailureMode::DiskFull, FailureMode::ServerError])
+    {
         for from in 0..5 {
-            fixture.store.set(Some(Fault { from, to: u64::MAX, how: mode }));
-            let error = save(&fixture.repository, hour, &data, options(&fixture.keys), None).await;
+            fixture.store.set_fault(Some(Fault { from, to: u64::MAX, mode }));
+            let error =
+                save(&fixture.repository, hour, &data, test_seal_options(&fixture.keys), None)
+                    .await;
             let error = error.unwrap_err();
 
             let Error::Store { fault, .. } = &error else { panic!("{error}") };
             let description = fault.to_string();
             match mode {
-                How::Denied => assert_eq!(description, "permission denied"),
-                How::Full => assert_eq!(description, "no space left"),
+                FailureMode::PermissionDenied => assert_eq!(description, "permission denied"),
+                FailureMode::DiskFull => assert_eq!(description, "no space left"),
                 _ => assert!(!error.is_permanent()),
             }
             assert_eq!(error.exit_code(), ExitCode::Failed);
@@ -134,7 +144,7 @@ async fn permanent_failure_is_reported_and_leaves_no_manifest() {
         }
     }
 
-    let object_keys = keys_in(fixture.inner.as_ref()).await;
+    let object_keys = list_object_keys(fixture.inner.as_ref()).await;
     assert!(!object_keys.iter().any(|key| key.contains("/manifests/")), "{object_keys:?}");
 }
 
@@ -159,14 +169,15 @@ impl Tap for FailingTap {
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_aborted_at_any_offset_leaves_no_objects() {
     let fixture = Fixture::new().await;
-    let data = noise(220_000, 3);
+    let data = incompressible_bytes(220_000, 3);
     let cluster = ClusterName::default();
-    let before = keys_in(fixture.inner.as_ref()).await;
+    let before = list_object_keys(fixture.inner.as_ref()).await;
 
     for length in (0..data.len()).step_by(1_000) {
         let tap = FailingTap { remaining_bytes: u64::MAX, fails_at_end: false };
-        let options = options(&fixture.keys);
-        let started = fixture.repository.begin_image(&cluster, options, id(1).time(), 1, tap).await;
+        let options = test_seal_options(&fixture.keys);
+        let started =
+            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap).await;
         let mut upload = started.unwrap();
         for chunk in data[..length].chunks(7_000) {
             upload.write(Bytes::copy_from_slice(chunk)).await.unwrap();
@@ -174,24 +185,25 @@ async fn upload_aborted_at_any_offset_leaves_no_objects() {
         upload.abort().await;
     }
 
-    assert_eq!(keys_in(fixture.inner.as_ref()).await, before);
+    assert_eq!(list_object_keys(fixture.inner.as_ref()).await, before);
     assert_eq!(fixture.store.open_uploads().await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tap_error_at_any_offset_leaves_no_objects() {
     let fixture = Fixture::new().await;
-    let data = noise(220_000, 4);
+    let data = incompressible_bytes(220_000, 4);
     let cluster = ClusterName::default();
-    let before = keys_in(fixture.inner.as_ref()).await;
+    let before = list_object_keys(fixture.inner.as_ref()).await;
 
     let failing_midway = (0..data.len() as u64)
         .step_by(1_000)
         .map(|remaining_bytes| FailingTap { remaining_bytes, fails_at_end: false });
     for tap in failing_midway.chain([FailingTap { remaining_bytes: u64::MAX, fails_at_end: true }])
     {
-        let options = options(&fixture.keys);
-        let started = fixture.repository.begin_image(&cluster, options, id(1).time(), 1, tap).await;
+        let options = test_seal_options(&fixture.keys);
+        let started =
+            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap).await;
         let mut upload = started.unwrap();
         let mut outcome = Ok(());
         for chunk in data.chunks(7_000) {
@@ -208,13 +220,13 @@ async fn tap_error_at_any_offset_leaves_no_objects() {
         assert!(matches!(&error, Error::Tap(_)), "{error}");
     }
 
-    assert_eq!(keys_in(fixture.inner.as_ref()).await, before);
+    assert_eq!(list_object_keys(fixture.inner.as_ref()).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_back_mismatch_at_any_offset_fails_the_save() {
     let fixture = Fixture::new().await;
-    let data = noise(200_000, 5);
+    let data = incompressible_bytes(200_000, 5);
     // Encryption is off because the age header varies in length, and the test needs a fixed size.
     let plain = || SealOptions { level: 1, ..SealOptions::new(None) };
     let intact = save(&fixture.repository, 0, &data, plain(), None).await.unwrap();
@@ -222,15 +234,15 @@ async fn read_back_mismatch_at_any_offset_fails_the_save() {
 
     let offsets = (0..size).step_by(usize::try_from(size / 210).unwrap()).chain([size - 1]);
     for (hour, offset) in (1..).zip(offsets) {
-        fixture.store.flip(Some(offset));
+        fixture.store.flip_bit_on_read(Some(offset));
         let outcome = save(&fixture.repository, hour, &data, plain(), None).await;
-        fixture.store.flip(None);
+        fixture.store.flip_bit_on_read(None);
         assert!(matches!(outcome, Err(Error::DigestMismatch { .. })), "byte {offset}: {outcome:?}");
         fixture.assert_consistent(hour, &outcome, "flipped").await;
     }
 
     // The failed saves left no snapshot data behind.
-    let object_keys = keys_in(fixture.inner.as_ref()).await;
+    let object_keys = list_object_keys(fixture.inner.as_ref()).await;
     assert_eq!(
         object_keys.iter().filter(|key| key.contains("/images/")).count(),
         1,
@@ -241,7 +253,7 @@ async fn read_back_mismatch_at_any_offset_fails_the_save() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bit_flips_and_truncation_of_an_image_are_detected() {
     let fixture = Fixture::new().await;
-    let data = text(4_300_000);
+    let data = compressible_bytes(4_300_000);
     for (hour, recipients) in (0..).zip([Some(fixture.keys.recipients.clone()), None]) {
         let seal_options = SealOptions { level: 1, ..SealOptions::new(recipients) };
         let saved = save(&fixture.repository, hour, &data, seal_options, None).await.unwrap();
@@ -260,7 +272,8 @@ async fn bit_flips_and_truncation_of_an_image_are_detected() {
             fixture.put(&saved.image.key, bad).await;
             fixture.read(&saved.image, identities, &data).await.unwrap_err();
             fixture.read(&tampered, identities, &data).await.unwrap_err();
-            let error = fixture.repository.verify_object(&saved.image, &Hidden).await.unwrap_err();
+            let error =
+                fixture.repository.verify_object(&saved.image, &NoProgress).await.unwrap_err();
             assert_eq!(error.exit_code(), ExitCode::Damaged);
         }
 
@@ -280,9 +293,11 @@ async fn bit_flips_and_truncation_of_an_image_are_detected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tampered_image_fields_in_a_manifest_are_detected() {
     let fixture = Fixture::new().await;
-    let data = text(9_000_000);
-    let image =
-        save(&fixture.repository, 0, &data, options(&fixture.keys), None).await.unwrap().image;
+    let data = compressible_bytes(9_000_000);
+    let image = save(&fixture.repository, 0, &data, test_seal_options(&fixture.keys), None)
+        .await
+        .unwrap()
+        .image;
 
     let tamper = |change: fn(&mut Image)| {
         let mut tampered = image.clone();
@@ -385,27 +400,31 @@ async fn decompression_bomb_is_limited_to_the_size_in_the_manifest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_decryption_key_fails_and_reports_the_recipients() {
     let fixture = Fixture::new().await;
-    let data = text(100_000);
-    let image =
-        save(&fixture.repository, 0, &data, options(&fixture.keys), None).await.unwrap().image;
-    for identities in [Keys::new().identities, Identities::none()] {
+    let data = compressible_bytes(100_000);
+    let image = save(&fixture.repository, 0, &data, test_seal_options(&fixture.keys), None)
+        .await
+        .unwrap()
+        .image;
+    for identities in [AgeKeys::new().identities, Identities::none()] {
         let error = fixture.repository.open_image(&image, &identities).await.err().unwrap();
         assert_eq!(error.exit_code(), ExitCode::Key);
         assert!(error.to_string().contains(&fixture.keys.recipients.texts()[0]), "{error}");
     }
-    fixture.repository.verify_object(&image, &Hidden).await.unwrap();
+    fixture.repository.verify_object(&image, &NoProgress).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_manifests_are_reported_and_do_not_hide_valid_ones() {
     let fixture = Fixture::new().await;
     let cluster = ClusterName::default();
-    let data = text(50_000);
+    let data = compressible_bytes(50_000);
     for hour in 0..4 {
-        save(&fixture.repository, hour, &data, options(&fixture.keys), None).await.unwrap();
+        save(&fixture.repository, hour, &data, test_seal_options(&fixture.keys), None)
+            .await
+            .unwrap();
     }
 
-    let key = |hour| layout::manifest(&cluster, &id(hour)).to_string();
+    let key = |hour| layout::manifest(&cluster, &id_at_hour(hour)).to_string();
     let good = fixture.get(&key(1)).await;
     fixture.put(&key(0), b"{".to_vec()).await;
     let newer_format =
@@ -423,7 +442,7 @@ async fn corrupt_manifests_are_reported_and_do_not_hide_valid_ones() {
 
     // An oversized manifest is rejected without being read.
     fixture.put(&key(1), vec![b' '; 5 << 20]).await;
-    let error = fixture.repository.manifest(&cluster, &id(1)).await.unwrap_err();
+    let error = fixture.repository.manifest(&cluster, &id_at_hour(1)).await.unwrap_err();
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
 
     // A flipped bit either causes a parse error or changes the manifest's checksum.
@@ -431,7 +450,7 @@ async fn corrupt_manifests_are_reported_and_do_not_hide_valid_ones() {
         let mut bad = good.clone();
         bad[offset] ^= 1;
         fixture.put(&key(1), bad).await;
-        if let Ok(loaded) = fixture.repository.manifest(&cluster, &id(1)).await {
+        if let Ok(loaded) = fixture.repository.manifest(&cluster, &id_at_hour(1)).await {
             let is_unchanged = loaded.sha256 == Sha256Digest::of(&good);
             assert!(!is_unchanged, "byte {offset}");
         }
@@ -442,17 +461,19 @@ async fn corrupt_manifests_are_reported_and_do_not_hide_valid_ones() {
 async fn a_changed_manifest_breaks_the_chain() {
     let fixture = Fixture::new().await;
     let cluster = ClusterName::default();
-    let data = text(50_000);
+    let data = compressible_bytes(50_000);
     for hour in 0..3 {
-        save(&fixture.repository, hour, &data, options(&fixture.keys), None).await.unwrap();
+        save(&fixture.repository, hour, &data, test_seal_options(&fixture.keys), None)
+            .await
+            .unwrap();
     }
 
-    let key = layout::manifest(&cluster, &id(1));
+    let key = layout::manifest(&cluster, &id_at_hour(1));
     let mut bytes = fixture.get(key.as_ref()).await;
     bytes.push(b'\n');
     fixture.put(key.as_ref(), bytes).await;
 
-    let last = fixture.repository.manifest(&cluster, &id(2)).await.unwrap();
+    let last = fixture.repository.manifest(&cluster, &id_at_hour(2)).await.unwrap();
     let chain = fixture.repository.chain(&last).await.unwrap();
     assert!(matches!(chain, etcdr_repository::Chain::Broken { .. }), "{chain:?}");
 }
@@ -460,11 +481,17 @@ async fn a_changed_manifest_breaks_the_chain() {
 #[tokio::test(flavor = "multi_thread")]
 async fn manifest_cannot_reference_an_image_of_another_cluster() {
     let fixture = Fixture::new().await;
-    let data = text(50_000);
-    let mut image =
-        save(&fixture.repository, 0, &data, options(&fixture.keys), None).await.unwrap().image;
+    let data = compressible_bytes(50_000);
+    let mut image = save(&fixture.repository, 0, &data, test_seal_options(&fixture.keys), None)
+        .await
+        .unwrap()
+        .image;
     image.key = "other/images/x.db.zst.age".to_owned();
-    let error = fixture.repository.commit(manifest(&id(1), &data, image), None).await.unwrap_err();
+    let error = fixture
+        .repository
+        .commit(test_manifest(&id_at_hour(1), &data, image), None)
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
     assert_eq!(fixture.store.open_uploads().await, 0);
 }

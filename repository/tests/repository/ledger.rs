@@ -8,7 +8,10 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::support::{Keys, id, info, options, save, text, time};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
+    time_at_hour,
+};
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::SweepOptions;
 use etcdr_repository::inventory::ManifestEntry;
@@ -31,14 +34,18 @@ struct Fixture {
 
 impl Fixture {
     async fn new(hours: Range<u32>) -> Self {
-        let keys = Keys::new();
+        let keys = AgeKeys::new();
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("repository");
         let location = Location::directory(root.clone());
-        let created = Repository::init(&location, &StoreOptions::default(), info(&keys)).await;
+        let created =
+            Repository::init(&location, &StoreOptions::default(), test_repository_info(&keys))
+                .await;
         let repository = created.unwrap();
         for hour in hours {
-            save(&repository, hour, &text(5_000), options(&keys), None).await.unwrap();
+            save(&repository, hour, &compressible_bytes(5_000), test_seal_options(&keys), None)
+                .await
+                .unwrap();
         }
         Self { repository, root, prune_runs: AtomicI64::new(0), _dir: dir }
     }
@@ -62,7 +69,7 @@ impl Fixture {
 
     /// Removes a manifest without recording the deletion.
     fn lose_manifest(&self, hour: u32) {
-        self.remove(&layout::manifest(&cluster(), &id(hour)));
+        self.remove(&layout::manifest(&cluster(), &id_at_hour(hour)));
     }
 
     /// Records `deletions` in the deletion log. Each call uses a later time, as real prune runs do.
@@ -77,14 +84,15 @@ impl Fixture {
 
     async fn delete(&self, hour: u32, recorded: &RecordedDeletions) -> PruneOutcome {
         let cluster = cluster();
-        let id = id(hour);
+        let id = id_at_hour(hour);
         self.repository.delete_snapshot(&cluster, &id, recorded, far_future(), true).await.unwrap()
     }
 
     /// Deletes the snapshots for `hours` in one prune run, without garbage collection.
     async fn prune(&self, hours: &[u32]) {
         let inventory = self.repository.inventory(&cluster()).await.unwrap();
-        let deletions = hours.iter().map(|hour| (id(*hour), "unneeded".to_owned())).collect();
+        let deletions =
+            hours.iter().map(|hour| (id_at_hour(*hour), "unneeded".to_owned())).collect();
         let recorded = self.record(&inventory, deletions).await;
         for hour in hours {
             assert_eq!(self.delete(*hour, &recorded).await, PruneOutcome::Deleted);
@@ -92,7 +100,7 @@ impl Fixture {
     }
 
     async fn chain(&self, hour: u32) -> Chain {
-        let loaded = self.repository.manifest(&cluster(), &id(hour)).await.unwrap();
+        let loaded = self.repository.manifest(&cluster(), &id_at_hour(hour)).await.unwrap();
         self.repository.chain(&loaded).await.unwrap()
     }
 
@@ -135,16 +143,19 @@ impl Fixture {
             format: 1,
             cluster: cluster(),
             repository_id: None,
-            written_at: time(9),
+            written_at: time_at_hour(9),
             snapshots,
             changes: Vec::new(),
             extra: serde_json::Map::new(),
         };
-        self.put(&layout::ledger_page(&cluster(), time(9), nonce), &page.to_json().unwrap());
+        self.put(
+            &layout::ledger_page(&cluster(), time_at_hour(9), nonce),
+            &page.to_json().unwrap(),
+        );
     }
 
     fn manifest_sha256(&self, hour: u32) -> Sha256Digest {
-        Sha256Digest::of(&self.get(&layout::manifest(&cluster(), &id(hour))))
+        Sha256Digest::of(&self.get(&layout::manifest(&cluster(), &id_at_hour(hour))))
     }
 }
 
@@ -154,7 +165,7 @@ fn cluster() -> ClusterName {
 
 /// Returns a time later than every object that these tests write, regardless of the current date.
 fn far_future() -> DateTime<Utc> {
-    time(0) + Duration::days(365_000)
+    time_at_hour(0) + Duration::days(365_000)
 }
 
 fn forged_entry(
@@ -169,7 +180,7 @@ fn forged_entry(
         cluster_id: None,
         imported: false,
         never_here: false,
-        noted_at: time(9),
+        noted_at: time_at_hour(9),
         by: None,
         reason: "forged".to_owned(),
         extra: serde_json::Map::new(),
@@ -184,15 +195,15 @@ async fn pruned_snapshots_keep_the_chain_intact_and_lost_ones_break_it() {
     assert_eq!(fixture.pages().len(), 2);
 
     // The chain passes through three snapshots, pruned in two runs, and reaches an existing one.
-    assert_eq!(fixture.chain(4).await, Chain::Pruned(id(3)));
-    assert_eq!(fixture.chain(7).await, Chain::Pruned(id(6)));
-    assert_eq!(fixture.chain(5).await, Chain::Follows(id(4)));
+    assert_eq!(fixture.chain(4).await, Chain::Pruned(id_at_hour(3)));
+    assert_eq!(fixture.chain(7).await, Chain::Pruned(id_at_hour(6)));
+    assert_eq!(fixture.chain(5).await, Chain::Follows(id_at_hour(4)));
 
     // Lose the predecessor of a pruned snapshot.
     fixture.lose_manifest(5);
     assert_eq!(Fixture::assert_broken(&fixture.chain(7).await), 0);
     fixture.lose_manifest(0);
-    assert_eq!(fixture.chain(4).await, Chain::Pruned(id(3)), "the oldest may stand alone");
+    assert_eq!(fixture.chain(4).await, Chain::Pruned(id_at_hour(3)), "the oldest may stand alone");
 
     // Lose the direct predecessor of an existing snapshot.
     let fixture = Fixture::new(0..3).await;
@@ -204,7 +215,7 @@ async fn pruned_snapshots_keep_the_chain_intact_and_lost_ones_break_it() {
 async fn oldest_snapshot_may_follow_a_pruned_snapshot() {
     let fixture = Fixture::new(0..3).await;
     fixture.prune(&[0, 1]).await;
-    assert_eq!(fixture.chain(2).await, Chain::Pruned(id(1)));
+    assert_eq!(fixture.chain(2).await, Chain::Pruned(id_at_hour(1)));
 }
 
 #[tokio::test]
@@ -212,36 +223,36 @@ async fn gap_requires_a_log_entry_with_the_checksum_of_the_missing_manifest() {
     let fixture = Fixture::new(0..4).await;
     let previous_sha256 = fixture.manifest_sha256(0);
     let correct_sha256 = fixture.manifest_sha256(1);
-    let key = layout::manifest(&cluster(), &id(1));
+    let key = layout::manifest(&cluster(), &id_at_hour(1));
     let manifest = fixture.get(&key);
 
     // A killed prune run has logged the deletion but not deleted the manifest.
-    fixture.forge_page(1, vec![forged_entry(id(1), correct_sha256, Some(previous_sha256))]);
-    assert_eq!(fixture.chain(2).await, Chain::Follows(id(1)));
+    fixture.forge_page(1, vec![forged_entry(id_at_hour(1), correct_sha256, Some(previous_sha256))]);
+    assert_eq!(fixture.chain(2).await, Chain::Follows(id_at_hour(1)));
 
     // A modified manifest still exists, so it does not count as pruned.
     fixture.put(&key, &[manifest.as_slice(), b"\n"].concat());
     Fixture::assert_broken(&fixture.chain(2).await);
     fixture.put(&key, &manifest);
-    fixture.remove(&layout::ledger_page(&cluster(), time(9), 1));
+    fixture.remove(&layout::ledger_page(&cluster(), time_at_hour(9), 1));
 
     fixture.lose_manifest(1);
     Fixture::assert_broken(&fixture.chain(2).await);
     fixture.forge_page(
         2,
-        vec![forged_entry(id(1), Sha256Digest::of(b"wrong"), Some(previous_sha256))],
+        vec![forged_entry(id_at_hour(1), Sha256Digest::of(b"wrong"), Some(previous_sha256))],
     );
     Fixture::assert_broken(&fixture.chain(2).await);
 
     // The entry has the correct checksum, but its predecessor never existed.
     fixture.forge_page(
         3,
-        vec![forged_entry(id(1), correct_sha256, Some(Sha256Digest::of(b"nowhere")))],
+        vec![forged_entry(id_at_hour(1), correct_sha256, Some(Sha256Digest::of(b"nowhere")))],
     );
     Fixture::assert_broken(&fixture.chain(2).await);
-    fixture.remove(&layout::ledger_page(&cluster(), time(9), 3));
-    fixture.forge_page(4, vec![forged_entry(id(1), correct_sha256, Some(previous_sha256))]);
-    assert_eq!(fixture.chain(2).await, Chain::Pruned(id(1)));
+    fixture.remove(&layout::ledger_page(&cluster(), time_at_hour(9), 3));
+    fixture.forge_page(4, vec![forged_entry(id_at_hour(1), correct_sha256, Some(previous_sha256))]);
+    assert_eq!(fixture.chain(2).await, Chain::Pruned(id_at_hour(1)));
 }
 
 #[tokio::test]
@@ -254,13 +265,18 @@ async fn malicious_log_pages_are_reported_and_ignored() {
     // The entries contain a cycle and a self-reference.
     let a = Sha256Digest::of(b"a");
     let b = Sha256Digest::of(b"b");
-    let cycle = [(id(1), sha256_1, a), (id(5), a, b), (id(6), b, a), (id(7), sha256_0, sha256_0)];
+    let cycle = [
+        (id_at_hour(1), sha256_1, a),
+        (id_at_hour(5), a, b),
+        (id_at_hour(6), b, a),
+        (id_at_hour(7), sha256_0, sha256_0),
+    ];
     let cycle = cycle.map(|(id, digest, previous)| forged_entry(id, digest, Some(previous)));
     fixture.forge_page(1, cycle.to_vec());
     assert_eq!(Fixture::assert_broken(&fixture.chain(2).await), 0);
-    fixture.remove(&layout::ledger_page(&cluster(), time(9), 1));
+    fixture.remove(&layout::ledger_page(&cluster(), time_at_hour(9), 1));
 
-    let page = |nonce| layout::ledger_page(&cluster(), time(9), nonce);
+    let page = |nonce| layout::ledger_page(&cluster(), time_at_hour(9), nonce);
     fixture.put(&page(2), b"{");
     fixture.put(&page(3), br#"{"format":7}"#);
     let oversized = vec![b' '; usize::try_from(MAX_PAGE_BYTES).unwrap() + 1];
@@ -272,8 +288,8 @@ async fn malicious_log_pages_are_reported_and_ignored() {
     assert!(reasons.iter().any(|reason| reason.contains("format 7")), "{reasons:?}");
 
     // Readable pages are still used alongside the unusable ones.
-    fixture.forge_page(5, vec![forged_entry(id(1), sha256_1, Some(sha256_0))]);
-    assert_eq!(fixture.chain(2).await, Chain::Pruned(id(1)));
+    fixture.forge_page(5, vec![forged_entry(id_at_hour(1), sha256_1, Some(sha256_0))]);
+    assert_eq!(fixture.chain(2).await, Chain::Pruned(id_at_hour(1)));
 
     // Garbage collection deletes none of the pages.
     assert_eq!(fixture.sweep(Duration::zero()).await, 0);
@@ -287,31 +303,31 @@ async fn log_page_is_removed_once_no_manifest_needs_it() {
     fixture.prune(&[1]).await;
     fixture.prune(&[2]).await;
     assert_eq!(fixture.sweep(NO_GRACE).await, 0, "3 leads to both");
-    assert_eq!(fixture.chain(3).await, Chain::Pruned(id(2)));
+    assert_eq!(fixture.chain(3).await, Chain::Pruned(id_at_hour(2)));
 
     fixture.prune(&[0]).await;
     fixture.backdate_pages();
     assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "0 can be brought back, and 3 is to lead there");
 
-    let key = layout::manifest(&cluster(), &id(4));
+    let key = layout::manifest(&cluster(), &id_at_hour(4));
     let manifest = fixture.get(&key);
     fixture.put(&key, b"{");
     assert_eq!(fixture.sweep(NO_GRACE).await, 0, "one that cannot be read may follow any");
     fixture.put(&key, &manifest);
     assert_eq!((fixture.sweep(NO_GRACE).await, fixture.pages().len()), (2, 1));
-    assert_eq!(fixture.chain(3).await, Chain::Pruned(id(2)));
+    assert_eq!(fixture.chain(3).await, Chain::Pruned(id_at_hour(2)));
 
     fixture.backdate_pages();
     fixture.prune(&[3]).await;
     assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "3 can be brought back, and follows 2");
     assert_eq!((fixture.sweep(NO_GRACE).await, fixture.pages().len()), (1, 1));
-    assert_eq!(fixture.chain(4).await, Chain::Pruned(id(3)));
+    assert_eq!(fixture.chain(4).await, Chain::Pruned(id_at_hour(3)));
 
     fixture.prune(&[4]).await;
     std::fs::remove_dir_all(fixture.root.join("default/deleted")).unwrap();
     assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "young");
     assert_eq!((fixture.sweep(NO_GRACE).await, fixture.pages().len()), (1, 1));
-    assert_eq!(fixture.chain(5).await, Chain::Pruned(id(4)));
+    assert_eq!(fixture.chain(5).await, Chain::Pruned(id_at_hour(4)));
 }
 
 #[tokio::test]
@@ -331,7 +347,7 @@ async fn many_deletions_are_recorded_once_in_bounded_pages() {
             replaces: None,
             trusted: true,
         };
-        (id(hour), entry)
+        (id_at_hour(hour), entry)
     });
     let inventory =
         Inventory { entries: entries.collect::<BTreeMap<_, _>>(), ..Inventory::default() };
@@ -353,17 +369,17 @@ async fn small_log_pages_are_merged_without_losing_entries() {
     assert_eq!(fixture.sweep(LONG_GRACE).await, 0, "young");
 
     // This entry is not needed, so the merged page must omit it.
-    fixture.forge_page(7, vec![forged_entry(id(99), Sha256Digest::of(b"x"), None)]);
+    fixture.forge_page(7, vec![forged_entry(id_at_hour(99), Sha256Digest::of(b"x"), None)]);
     fixture.backdate_pages();
     let read = |page: PathBuf| (page.clone(), std::fs::read(page).unwrap());
     let before: Vec<_> = fixture.pages().into_iter().map(read).collect();
 
     assert_eq!((fixture.sweep(LONG_GRACE).await, fixture.pages().len()), (33, 1));
-    assert_eq!(fixture.chain(33).await, Chain::Pruned(id(32)));
+    assert_eq!(fixture.chain(33).await, Chain::Pruned(id_at_hour(32)));
     let merged = LedgerPage::from_json(&cluster(), &std::fs::read(&fixture.pages()[0]).unwrap());
     let merged = merged.unwrap();
     let ids: Vec<_> = merged.snapshots.iter().map(|entry| entry.id).collect();
-    assert_eq!(ids, (1..33).map(id).collect::<Vec<_>>());
+    assert_eq!(ids, (1..33).map(id_at_hour).collect::<Vec<_>>());
     assert!(merged.snapshots.iter().all(|entry| entry.reason == "unneeded"));
 
     // Simulate a kill after the merged page was written but before the old pages were deleted. The
@@ -371,11 +387,11 @@ async fn small_log_pages_are_merged_without_losing_entries() {
     for (path, bytes) in before {
         std::fs::write(path, bytes).unwrap();
     }
-    assert_eq!(fixture.chain(33).await, Chain::Pruned(id(32)));
+    assert_eq!(fixture.chain(33).await, Chain::Pruned(id_at_hour(32)));
     fixture.backdate_pages();
     // The test's clock does not advance, so the merged page already exists and is kept.
     assert_eq!((fixture.sweep(LONG_GRACE).await, fixture.pages().len()), (33, 1));
-    assert_eq!(fixture.chain(33).await, Chain::Pruned(id(32)));
+    assert_eq!(fixture.chain(33).await, Chain::Pruned(id_at_hour(32)));
 }
 
 #[tokio::test]
@@ -385,8 +401,8 @@ async fn snapshot_is_not_deleted_without_a_log_entry() {
 
     // A manifest that changed after its deletion was logged is not deleted either.
     let inventory = fixture.repository.inventory(&cluster()).await.unwrap();
-    let recorded = fixture.record(&inventory, vec![(id(1), String::new())]).await;
-    let key = layout::manifest(&cluster(), &id(1));
+    let recorded = fixture.record(&inventory, vec![(id_at_hour(1), String::new())]).await;
+    let key = layout::manifest(&cluster(), &id_at_hour(1));
     let manifest = fixture.get(&key);
     fixture.put(&key, &[manifest.as_slice(), b"\n"].concat());
     assert_eq!(fixture.delete(1, &recorded).await, PruneOutcome::Withheld);
@@ -406,8 +422,8 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
             format: STREAM_FORMAT,
             cluster: cluster(),
             history,
-            begun_at: time(0),
-            base: id(0),
+            begun_at: time_at_hour(0),
+            base: id_at_hour(0),
             after: None,
             by: "a".to_owned(),
         };
@@ -415,7 +431,7 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
     }
 
     let record_changes = async |history, until, seconds| {
-        let noted_at = time(1) + Duration::seconds(seconds);
+        let noted_at = time_at_hour(1) + Duration::seconds(seconds);
         let extra = serde_json::Map::new();
         let changes = LedgerChanges { history, until: Revision(until), noted_at, extra };
         assert!(repository.record_old_changes(&cluster(), changes).await.unwrap());

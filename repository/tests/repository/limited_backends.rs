@@ -4,9 +4,11 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use crate::support::{Keys, info, options, patience, save, text};
+use crate::support::{
+    AgeKeys, compressible_bytes, save, test_repository_info, test_retry_policy, test_seal_options,
+};
 use etcdr_repository::{Error, Location, Repository, WriteCondition};
-use etcdr_schemas::{ClusterName, Hidden};
+use etcdr_schemas::{ClusterName, NoProgress};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
@@ -104,8 +106,14 @@ fn limited_store(on_create: ConditionalCreate, allows_deletes: bool) -> Arc<Limi
     Arc::new(LimitedStore { inner: InMemory::new(), on_create, allows_deletes })
 }
 
-async fn init(store: &Arc<LimitedStore>, keys: &Keys) -> Result<Repository, Error> {
-    Repository::init_on(store.clone(), &Location::memory(), patience(), info(keys)).await
+async fn init(store: &Arc<LimitedStore>, keys: &AgeKeys) -> Result<Repository, Error> {
+    Repository::init_on(
+        store.clone(),
+        &Location::memory(),
+        test_retry_policy(),
+        test_repository_info(keys),
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,19 +125,20 @@ async fn init_never_overwrites_and_records_conditional_write_support() {
         (ConditionalCreate::NoHardLinks, WriteCondition::NotKept),
     ] {
         let store = limited_store(on_create, true);
-        let keys = Keys::new();
+        let keys = AgeKeys::new();
         let repository = init(&store, &keys).await.unwrap();
         assert_eq!(repository.write_condition(), condition, "{on_create:?}");
 
         let before =
             store.inner.get(&Path::from("etcdr.json")).await.unwrap().bytes().await.unwrap();
-        let second_init = init(&store, &Keys::new()).await;
+        let second_init = init(&store, &AgeKeys::new()).await;
         assert!(matches!(second_init, Err(Error::AlreadyRepository { .. })), "{on_create:?}");
         let after =
             store.inner.get(&Path::from("etcdr.json")).await.unwrap().bytes().await.unwrap();
         assert_eq!(before, after, "{on_create:?}: the recipients of the first init stay");
 
-        let opened = Repository::open_on(store.clone(), &Location::memory(), patience()).await;
+        let opened =
+            Repository::open_on(store.clone(), &Location::memory(), test_retry_policy()).await;
         assert_eq!(opened.unwrap().write_condition(), condition, "{on_create:?}");
     }
 }
@@ -142,11 +151,11 @@ async fn manifest_is_not_overwritten_without_conditional_writes() {
         ConditionalCreate::NoHardLinks,
     ] {
         let store = limited_store(on_create, true);
-        let keys = Keys::new();
+        let keys = AgeKeys::new();
         let repository = init(&store, &keys).await.unwrap();
-        let data = text(100_000);
-        let first = save(&repository, 1, &data, options(&keys), None).await.unwrap();
-        repository.verify_object(&first.image, &Hidden).await.unwrap();
+        let data = compressible_bytes(100_000);
+        let first = save(&repository, 1, &data, test_seal_options(&keys), None).await.unwrap();
+        repository.verify_object(&first.image, &NoProgress).await.unwrap();
 
         // Commit the same ID again, as a second writer would.
         let second = repository.commit(
@@ -166,14 +175,16 @@ async fn manifest_is_not_overwritten_without_conditional_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_checks_for_existing_manifest_if_conditional_write_support_is_unknown() {
     let store = limited_store(ConditionalCreate::Ignored, true);
-    let keys = Keys::new();
-    let json = serde_json::to_vec(&info(&keys)).unwrap();
+    let keys = AgeKeys::new();
+    let json = serde_json::to_vec(&test_repository_info(&keys)).unwrap();
     store.inner.put(&Path::from("etcdr.json"), json.into()).await.unwrap();
-    let opened = Repository::open_on(store.clone(), &Location::memory(), patience()).await;
+    let opened = Repository::open_on(store.clone(), &Location::memory(), test_retry_policy()).await;
     let repository = opened.unwrap();
     assert_eq!(repository.write_condition(), WriteCondition::Unknown);
 
-    let first = save(&repository, 1, &text(100_000), options(&keys), None).await.unwrap();
+    let first = save(&repository, 1, &compressible_bytes(100_000), test_seal_options(&keys), None)
+        .await
+        .unwrap();
     let second = repository.commit(
         etcdr_schemas::manifest::Manifest { tool_version: "another".to_owned(), ..first.clone() },
         None,
@@ -185,15 +196,15 @@ async fn commit_checks_for_existing_manifest_if_conditional_write_support_is_unk
 async fn image_keeps_its_staging_key_if_deletes_are_denied() {
     for (allows_deletes, suffix) in [(true, ".db.zst.age"), (false, ".part")] {
         let store = limited_store(ConditionalCreate::Enforced, allows_deletes);
-        let keys = Keys::new();
+        let keys = AgeKeys::new();
         let repository = init(&store, &keys).await.unwrap();
-        let data = text(100_000);
-        let manifest = save(&repository, 1, &data, options(&keys), None).await.unwrap();
+        let data = compressible_bytes(100_000);
+        let manifest = save(&repository, 1, &data, test_seal_options(&keys), None).await.unwrap();
         assert!(manifest.image.key.ends_with(suffix), "{}", manifest.image.key);
 
         let objects: Vec<ObjectMeta> = store.inner.list(None).try_collect().await.unwrap();
         let images = objects.iter().filter(|meta| meta.location.as_ref().contains("/images/"));
         assert_eq!(images.count(), 1, "stored once");
-        repository.verify_object(&manifest.image, &Hidden).await.unwrap();
+        repository.verify_object(&manifest.image, &NoProgress).await.unwrap();
     }
 }

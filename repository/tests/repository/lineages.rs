@@ -4,12 +4,12 @@
 
 use std::sync::Arc;
 
-use crate::support::{manifest, text};
+use crate::support::{compressible_bytes, test_manifest};
 use bytes::Bytes;
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{
-    Chain, Clusters, Committed, Error, Location, Recent, Repository, SealOptions, Succession,
-    layout,
+    Chain, Clusters, Committed, Error, Location, RecentSnapshots, Repository, SealOptions,
+    Succession, layout,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
@@ -58,8 +58,12 @@ impl Fixture {
 
         let store = Arc::new(InMemory::new());
         let location = Location::memory();
-        let created =
-            Repository::init_on(store.clone(), &location, crate::support::patience(), info);
+        let created = Repository::init_on(
+            store.clone(),
+            &location,
+            crate::support::test_retry_policy(),
+            info,
+        );
         Self { repository: created.await.unwrap(), store, now, count: 0, ids: Vec::new() }
     }
 
@@ -83,7 +87,7 @@ impl Fixture {
         let id = SnapshotId::new(time, Revision(1_000 + i64::from(self.count)), self.count);
 
         let name = ClusterName::default();
-        let data = text(1_000);
+        let data = compressible_bytes(1_000);
         let seal_options = SealOptions::new(None);
         let started = self.repository.begin_image(&name, seal_options, time, self.count, ());
         let mut upload = started.await.unwrap();
@@ -97,7 +101,7 @@ impl Fixture {
             kind: if imported { ImageKind::Imported } else { ImageKind::Full },
             cluster_id: cluster.map(ClusterId),
             taken_at: matches!(spec, SnapshotSpec::Imported(..)).then_some(id.time()),
-            ..manifest(&id, &data, image)
+            ..test_manifest(&id, &data, image)
         };
         self.ids.push(id);
         self.repository.commit(manifest, None).await.unwrap()
@@ -308,8 +312,8 @@ async fn cluster_switch_is_reported_once_and_interleaving_on_every_save() {
 
     let name = ClusterName::default();
     let listing = fixture.repository.list(&name).await.unwrap();
-    let mut recent = Recent::of(&fixture.repository, &name, &listing, fixture.now);
-    recent.more().await.unwrap();
+    let mut recent = RecentSnapshots::new(&fixture.repository, &name, &listing, fixture.now);
+    recent.load_next_window().await.unwrap();
     let interleaved = [7, 8].map(ClusterId).into();
     assert_eq!(recent.clusters(), Clusters { current: Some(ClusterId(8)), interleaved });
 }

@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use crate::support::s3::S3Server;
-use crate::support::{Keys, id, info, options, save, text};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
+};
 use etcdr_repository::{Inventory, Location, PublicKey, Repository, SigningKey, layout, sign};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
@@ -18,10 +20,10 @@ async fn count_requests(
     server: &S3Server,
     repository: &Repository,
 ) -> (usize, usize, usize, usize) {
-    server.refusals.counted();
+    server.interceptor.take_request_counts();
     let inventory = Inventory::read(repository, &ClusterName::default(), |_, _| ()).await.unwrap();
 
-    let counts = server.refusals.counted();
+    let counts = server.interceptor.take_request_counts();
     let count_for = |name: &str| counts.get(name).copied().unwrap_or_default();
     let usable = inventory.entries.values().filter(|entry| entry.trusted).count();
     (count_for("ListObjectsV2"), count_for("GetObject"), count_for("HeadObject"), usable)
@@ -55,16 +57,19 @@ fn write_manifest_copies(
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_listing_fetches_only_list_pages_and_new_objects() {
     let server = S3Server::start().await;
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let count = snapshot_count();
     let pair = sign::generate().unwrap();
     let signer = SigningKey::parse(&pair.secret_file, "s").unwrap();
     let public = PublicKey::parse(&pair.public_file, "p").unwrap();
     let location: Location = "s3://bucket/p".parse().unwrap();
 
-    let plain = Repository::init(&location, &server.options(), info(&keys)).await.unwrap();
-    save(&plain, 1, &text(50_000), options(&keys), Some(&signer)).await.unwrap();
-    write_manifest_copies(&server.bucket(), &id(1), &pair.secret_file, 0..count);
+    let plain =
+        Repository::init(&location, &server.options(), test_repository_info(&keys)).await.unwrap();
+    save(&plain, 1, &compressible_bytes(50_000), test_seal_options(&keys), Some(&signer))
+        .await
+        .unwrap();
+    write_manifest_copies(&server.bucket_dir(), &id_at_hour(1), &pair.secret_file, 0..count);
     let total = usize::try_from(count).unwrap() + 1;
 
     let cache_dir = tempfile::tempdir().unwrap();
@@ -90,7 +95,12 @@ async fn cached_listing_fetches_only_list_pages_and_new_objects() {
     assert_eq!(count_requests(&server, &uncached).await, (lists, 2 * total, 0, total));
 
     // Only new objects are fetched.
-    write_manifest_copies(&server.bucket(), &id(1), &pair.secret_file, count..count + 5);
+    write_manifest_copies(
+        &server.bucket_dir(),
+        &id_at_hour(1),
+        &pair.secret_file,
+        count..count + 5,
+    );
     let (_, gets, _, usable) = count_requests(&server, &reopened).await;
     assert_eq!((gets, usable), (10, total + 5));
 

@@ -6,7 +6,10 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Keys, hold, id, info, options, save, text, time};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, save, test_hold, test_repository_info,
+    test_seal_options, time_at_hour,
+};
 use etcdr_repository::{Location, Repository, StoreOptions};
 use etcdr_schemas::ClusterName;
 use rustix::fs::Mode;
@@ -26,20 +29,27 @@ fn list_modes(root: &Path) -> Vec<(PathBuf, u32, bool)> {
 }
 
 /// Saves two snapshots, holds the first and deletes the second.
-async fn write_all_object_kinds(repository: &Repository, keys: &Keys, hour: u32) {
+async fn write_all_object_kinds(repository: &Repository, keys: &AgeKeys, hour: u32) {
     let cluster = ClusterName::default();
     // Use a large and a small snapshot, to cover both multipart and single-part uploads.
     for (hour, size) in [(hour, 9_000_000), (hour + 1, 20_000)] {
-        save(repository, hour, &text(size), options(keys), None).await.unwrap();
+        save(repository, hour, &compressible_bytes(size), test_seal_options(keys), None)
+            .await
+            .unwrap();
     }
-    repository.hold(&cluster, &hold(hour)).await.unwrap();
+    repository.hold(&cluster, &test_hold(hour)).await.unwrap();
 
     let inventory = repository.inventory(&cluster).await.unwrap();
-    let deletions = vec![(id(hour + 1), "a test".to_owned())];
-    let recorded =
-        repository.record_pruned(&cluster, &inventory, deletions, None, time(9)).await.unwrap();
-    let deleted_id = id(hour + 1);
-    repository.delete_snapshot(&cluster, &deleted_id, &recorded, time(9), false).await.unwrap();
+    let deletions = vec![(id_at_hour(hour + 1), "a test".to_owned())];
+    let recorded = repository
+        .record_pruned(&cluster, &inventory, deletions, None, time_at_hour(9))
+        .await
+        .unwrap();
+    let deleted_id = id_at_hour(hour + 1);
+    repository
+        .delete_snapshot(&cluster, &deleted_id, &recorded, time_at_hour(9), false)
+        .await
+        .unwrap();
 }
 
 fn assert_modes(root: &Path, dir_mode: u32, file_mode: u32, context: &str) {
@@ -57,7 +67,7 @@ fn assert_modes(root: &Path, dir_mode: u32, file_mode: u32, context: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_repository_is_for_its_owner_whatever_the_umask() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let original_umask = rustix::process::umask(Mode::empty());
     for (umask, group_readable, dir_mode, file_mode) in [
         (0o000, false, 0o700, 0o600),
@@ -72,7 +82,7 @@ async fn a_local_repository_is_for_its_owner_whatever_the_umask() {
         let location = Location::directory(root.clone());
         let options = StoreOptions::default();
         let init_options = StoreOptions { group_readable, ..options.clone() };
-        Repository::init(&location, &init_options, info(&keys)).await.unwrap();
+        Repository::init(&location, &init_options, test_repository_info(&keys)).await.unwrap();
 
         // Later writers open the repository without the `group_readable` option.
         let repository = Repository::open(&location, &options).await.unwrap();

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::{Keys, drain, id, init, noise, save};
+use crate::support::{
+    AgeKeys, id_at_hour, incompressible_bytes, init_test_repository, read_image_to_end, save,
+};
 use etcdr_repository::{Error, Repository, SealOptions, layout};
 use etcdr_schemas::manifest::{Image, PieceList};
-use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Hidden, ReadAt, Sha256Digest};
+use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoProgress, ReadAt, Sha256Digest};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -18,21 +20,21 @@ const MIB: usize = 1 << 20;
 struct Fixture {
     store: Arc<InMemory>,
     repository: Repository,
-    keys: Keys,
+    keys: AgeKeys,
 }
 
 impl Fixture {
     async fn new() -> Self {
         let store = Arc::new(InMemory::new());
-        let keys = Keys::new();
-        let repository = init(store.clone(), &keys).await;
+        let keys = AgeKeys::new();
+        let repository = init_test_repository(store.clone(), &keys).await;
         Self { store, repository, keys }
     }
 
     /// Saves a snapshot of three chunks, plus an age header if `encrypted`. Returns its description
     /// and plaintext.
     async fn save(&self, hour: u32, encrypted: bool) -> (Image, Vec<u8>) {
-        let data = noise(9 * MIB, hour);
+        let data = incompressible_bytes(9 * MIB, hour);
         let recipients = encrypted.then(|| self.keys.recipients.clone());
         let seal_options = SealOptions { level: 1, ..SealOptions::new(recipients) };
         let saved = save(&self.repository, hour, &data, seal_options, None).await.unwrap();
@@ -53,7 +55,7 @@ impl Fixture {
     async fn read(&self, image: &Image) -> Result<Vec<u8>, String> {
         let opened = self.repository.open_image(image, &self.keys.identities).await;
         let opened = opened.map_err(|error| error.to_string())?;
-        let (sequential, error) = drain(&opened).await;
+        let (sequential, error) = read_image_to_end(&opened).await;
 
         let random = opened.random();
         let read_randomly = move || {
@@ -122,7 +124,7 @@ async fn image_without_chunk_checksums_is_verified_as_a_whole_first() {
             None => delete(&fixture, &list.key).await,
             Some(bytes) => fixture.put(&list.key, bytes).await,
         }
-        let list_problem = fixture.repository.verify_object(&image, &Hidden).await.unwrap();
+        let list_problem = fixture.repository.verify_object(&image, &NoProgress).await.unwrap();
         assert!(list_problem.is_some(), "{number}");
         assert!(fixture.read(&image).await.unwrap() == data, "{number}");
 
@@ -135,7 +137,7 @@ async fn image_without_chunk_checksums_is_verified_as_a_whole_first() {
     }
 
     fixture.put(&list.key, good_list).await;
-    assert!(fixture.repository.verify_object(&image, &Hidden).await.unwrap().is_none());
+    assert!(fixture.repository.verify_object(&image, &NoProgress).await.unwrap().is_none());
 }
 
 /// A wrong-key error would make the operator search for a decryption key that does not exist.
@@ -144,10 +146,12 @@ async fn image_replaced_by_one_for_another_key_is_reported_as_corruption() {
     let fixture = Fixture::new().await;
     let (image, _) = fixture.save(0, true).await;
 
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let seal_options = SealOptions { level: 1, ..SealOptions::new(Some(keys.recipients.clone())) };
-    let other =
-        save(&fixture.repository, 1, &noise(9 * MIB, 1), seal_options, None).await.unwrap().image;
+    let other = save(&fixture.repository, 1, &incompressible_bytes(9 * MIB, 1), seal_options, None)
+        .await
+        .unwrap()
+        .image;
     fixture.put(&image.key, fixture.get(&other.key).await).await;
 
     // The replacement must also be detected if the stored size matches the manifest.
@@ -193,12 +197,13 @@ async fn manifest_with_tampered_chunk_fields_is_rejected() {
 
     // A manifest must not reference another snapshot's chunk checksums, which would be deleted with
     // that snapshot.
-    let key = layout::manifest(&ClusterName::default(), &id(0)).to_string();
+    let key = layout::manifest(&ClusterName::default(), &id_at_hour(0)).to_string();
     let own_key = image.pieces.unwrap().key;
     let other_key = other.pieces.unwrap().key;
     let manifest = String::from_utf8(fixture.get(&key).await).unwrap();
     fixture.put(&key, manifest.replace(&own_key, &other_key).into_bytes()).await;
-    let error = fixture.repository.manifest(&ClusterName::default(), &id(0)).await.unwrap_err();
+    let error =
+        fixture.repository.manifest(&ClusterName::default(), &id_at_hour(0)).await.unwrap_err();
     assert!(error.to_string().contains("chunk checksums of another snapshot"), "{error}");
 }
 

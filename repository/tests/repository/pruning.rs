@@ -10,19 +10,22 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{
-    Chain, HoldState, Location, Proof, Repository, SigningKey, StoreOptions, SweepOptions, layout,
-    sign,
+    Chain, HoldState, Location, Repository, SigningKey, StoreOptions, SweepOptions,
+    VerificationStatus, layout, sign,
 };
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{PruneOutcome, SweptKind};
-use etcdr_schemas::{ClusterName, Hidden, Hold, Sha256Digest, SnapshotId};
+use etcdr_schemas::{ClusterName, Hold, NoProgress, Sha256Digest, SnapshotId};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 
-use crate::support::fault::{Fault, FaultStore, How};
+use crate::support::fault::{FailureMode, Fault, FaultStore};
 use crate::support::s3::S3Server;
-use crate::support::{Keys, id, info, init, keys_in, manifest, options, save, text, time};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, init_test_repository, list_object_keys, save,
+    test_manifest, test_repository_info, test_seal_options, time_at_hour,
+};
 
 /// Direct access to a repository's objects, bypassing the `Repository` API.
 enum RawStorage {
@@ -35,7 +38,7 @@ impl RawStorage {
     /// Returns the sorted keys of all objects.
     async fn keys(&self) -> Vec<String> {
         let root = match self {
-            Self::Memory(store) => return keys_in(store.as_ref()).await,
+            Self::Memory(store) => return list_object_keys(store.as_ref()).await,
             Self::Directory(root) => root,
         };
 
@@ -96,25 +99,26 @@ struct TestStore {
     _dir: Option<tempfile::TempDir>,
 }
 
-async fn init_in_memory(keys: &Keys) -> TestStore {
+async fn init_in_memory(keys: &AgeKeys) -> TestStore {
     let store = Arc::new(InMemory::new());
-    let repository = init(store.clone(), keys).await;
+    let repository = init_test_repository(store.clone(), keys).await;
     TestStore { repository, storage: RawStorage::Memory(store), server: None, _dir: None }
 }
 
 /// Initializes repositories in memory, on disk and on an S3 server, in that order.
-async fn init_on_all_backends(keys: &Keys) -> Vec<TestStore> {
+async fn init_on_all_backends(keys: &AgeKeys) -> Vec<TestStore> {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("repository");
     let location = Location::directory(root.clone());
-    let created = Repository::init(&location, &StoreOptions::default(), info(keys)).await;
+    let created =
+        Repository::init(&location, &StoreOptions::default(), test_repository_info(keys)).await;
     let storage = RawStorage::Directory(root);
     let disk = TestStore { repository: created.unwrap(), storage, server: None, _dir: Some(dir) };
 
     let server = S3Server::start().await;
     let location: Location = "s3://bucket/some/prefix".parse().unwrap();
-    let created = Repository::init(&location, &server.options(), info(keys)).await;
-    let storage = RawStorage::Directory(server.bucket().join("some/prefix"));
+    let created = Repository::init(&location, &server.options(), test_repository_info(keys)).await;
+    let storage = RawStorage::Directory(server.bucket_dir().join("some/prefix"));
     let s3 = TestStore { repository: created.unwrap(), storage, server: Some(server), _dir: None };
 
     vec![init_in_memory(keys).await, disk, s3]
@@ -133,7 +137,7 @@ const NO_GRACE: Duration = Duration::zero();
 
 /// Returns a time later than every object that these tests write, regardless of the current date.
 fn far_future() -> DateTime<Utc> {
-    time(0) + Duration::days(365_000)
+    time_at_hour(0) + Duration::days(365_000)
 }
 
 /// Returns the keys of the objects that make up a snapshot.
@@ -186,40 +190,53 @@ async fn chain(repository: &Repository, id: SnapshotId) -> Chain {
 
 async fn save_snapshots(
     repository: &Repository,
-    keys: &Keys,
+    keys: &AgeKeys,
     hours: std::ops::Range<u32>,
 ) -> Vec<Manifest> {
     let mut manifests = Vec::new();
     for hour in hours {
-        manifests.push(save(repository, hour, &text(20_000), options(keys), None).await.unwrap());
+        manifests.push(
+            save(repository, hour, &compressible_bytes(20_000), test_seal_options(keys), None)
+                .await
+                .unwrap(),
+        );
     }
     manifests
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_snapshot_is_recoverable_during_the_grace_period() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let pair = sign::generate().unwrap();
     let signer = SigningKey::parse(&pair.secret_file, "s").unwrap();
     for TestStore { repository, storage, server: _server, _dir } in
         init_on_all_backends(&keys).await
     {
         for hour in 0..4 {
-            save(&repository, hour, &text(20_000), options(&keys), Some(&signer)).await.unwrap();
+            save(
+                &repository,
+                hour,
+                &compressible_bytes(20_000),
+                test_seal_options(&keys),
+                Some(&signer),
+            )
+            .await
+            .unwrap();
         }
         let initial_keys = storage.keys().await;
 
         // The snapshot data is old, but the grace period starts when the manifest is deleted.
         for hour in [0, 1] {
-            snapshot_keys(&id(hour), true).iter().for_each(|key| storage.backdate(key));
+            snapshot_keys(&id_at_hour(hour), true).iter().for_each(|key| storage.backdate(key));
         }
         for hour in [0, 1] {
-            let outcome = delete(&repository, id(hour), time(9), false).await;
+            let outcome = delete(&repository, id_at_hour(hour), time_at_hour(9), false).await;
             assert_eq!(outcome.unwrap(), PruneOutcome::Deleted);
         }
-        let second_delete = delete(&repository, id(0), time(9), false).await.unwrap();
+        let second_delete =
+            delete(&repository, id_at_hour(0), time_at_hour(9), false).await.unwrap();
         assert_eq!(second_delete, PruneOutcome::Gone);
-        assert_eq!(repository.list(&cluster()).await.unwrap().ids, [id(3), id(2)]);
+        assert_eq!(repository.list(&cluster()).await.unwrap().ids, [id_at_hour(3), id_at_hour(2)]);
 
         // Regardless of the local clock, the newest object shows that less than an hour has passed.
         let inventory = repository.inventory(&cluster()).await.unwrap();
@@ -228,20 +245,22 @@ async fn deleted_snapshot_is_recoverable_during_the_grace_period() {
         assert_eq!((swept.gone, swept.waiting.0), ((0, 0), 2));
 
         // A local clock that is far behind does not end the grace period either.
-        let slow_clock =
-            SweepOptions { now: time(0) - Duration::days(9999), ..with_grace(Duration::hours(1)) };
+        let slow_clock = SweepOptions {
+            now: time_at_hour(0) - Duration::days(9999),
+            ..with_grace(Duration::hours(1))
+        };
         let swept = repository.sweep(&cluster(), &inventory, slow_clock).await.unwrap();
         assert_eq!((swept.gone, swept.waiting.0), ((0, 0), 2));
 
         // Recover a deleted snapshot by copying its manifest and signature back.
-        for name in [format!("{}.json", id(1)), format!("{}.json.minisig", id(1))] {
+        for name in [format!("{}.json", id_at_hour(1)), format!("{}.json.minisig", id_at_hour(1))] {
             let bytes = storage.get(&format!("default/deleted/{name}")).await;
             storage.put(&format!("default/manifests/{name}"), &bytes).await;
         }
         let public = etcdr_repository::PublicKey::parse(&pair.public_file, "p").unwrap();
         let strict = repository.clone().with_public_key(public);
-        let recovered = strict.manifest(&cluster(), &id(1)).await.unwrap().manifest;
-        strict.verify_object(&recovered.image, &Hidden).await.unwrap();
+        let recovered = strict.manifest(&cluster(), &id_at_hour(1)).await.unwrap().manifest;
+        strict.verify_object(&recovered.image, &NoProgress).await.unwrap();
 
         // Without a grace period, the deleted snapshot's objects and both tombstones are removed.
         // The recovered snapshot stays.
@@ -253,28 +272,28 @@ async fn deleted_snapshot_is_recoverable_during_the_grace_period() {
         let swept = repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
         assert_eq!(swept.gone, planned.gone);
 
-        let deleted_keys = snapshot_keys(&id(0), true);
+        let deleted_keys = snapshot_keys(&id_at_hour(0), true);
         let remaining: Vec<_> =
             initial_keys.into_iter().filter(|key| !deleted_keys.contains(key)).collect();
         assert_eq!(split_off_ledger_pages(storage.keys().await), (remaining, 1));
-        assert_eq!(chain(&repository, id(1)).await, Chain::Pruned(id(0)));
-        assert_eq!(chain(&repository, id(2)).await, Chain::Follows(id(1)));
+        assert_eq!(chain(&repository, id_at_hour(1)).await, Chain::Pruned(id_at_hour(0)));
+        assert_eq!(chain(&repository, id_at_hour(2)).await, Chain::Follows(id_at_hour(1)));
         assert!(swept.objects.iter().any(|object| object.kind == SweptKind::Image));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_removes_crash_leftovers_and_nothing_else() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for TestStore { repository, storage, server: _server, _dir } in
         init_on_all_backends(&keys).await
     {
         save_snapshots(&repository, &keys, 0..2).await;
-        let run_time = |hour| time(hour).format("%Y%m%dT%H%M%SZ").to_string();
+        let run_time = |hour| time_at_hour(hour).format("%Y%m%dT%H%M%SZ").to_string();
         let garbage = [
-            format!("default/images/{}.db.zst.age", id(7)),
+            format!("default/images/{}.db.zst.age", id_at_hour(7)),
             "default/images/20261122T010000Z-00000007.part".to_owned(),
-            layout::signature(&cluster(), &id(7)).to_string(),
+            layout::signature(&cluster(), &id_at_hour(7)).to_string(),
             format!("default/claims/hourly/{}/0001.json", run_time(1)),
             format!("default/claims/hourly/{}/0002.json", run_time(1)),
             format!("default/claims/nightly/{}/0001.json", run_time(1)),
@@ -289,7 +308,7 @@ async fn sweep_removes_crash_leftovers_and_nothing_else() {
             "default/claims/_pause.8/19700101T000000Z/0000.json".to_owned(),
             // Objects that garbage collection does not own or cannot parse.
             "default/claims/notes.txt".to_owned(),
-            format!("default/holds/{}.json", id(8)),
+            format!("default/holds/{}.json", id_at_hour(8)),
             "default/images/README.md".to_owned(),
             "default/pruned/20261122T070000Z-00000007.json".to_owned(),
             "default/reports/audits/20261122T070000Z-00000007-0001.json".to_owned(),
@@ -343,7 +362,7 @@ async fn sweep_removes_crash_leftovers_and_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreadable_manifest_protects_all_orphan_images() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let with_newer_format = |good: &[u8]| {
         let text = String::from_utf8(good.to_vec()).unwrap();
         text.replacen("\"format\": 1", "\"format\": 2", 1).into_bytes()
@@ -352,19 +371,19 @@ async fn unreadable_manifest_protects_all_orphan_images() {
     for is_truncated in [true, false] {
         let TestStore { repository, storage, .. } = init_in_memory(&keys).await;
         save_snapshots(&repository, &keys, 0..3).await;
-        let orphan = format!("default/images/{}.db.zst.age", id(7));
+        let orphan = format!("default/images/{}.db.zst.age", id_at_hour(7));
         storage.put(&orphan, b"xx").await;
         storage.put("default/claims/a/20200101T000000Z/0001.json", b"x").await;
         storage.put("default/claims/a/20210101T000000Z/0001.json", b"x").await;
 
-        let key = layout::manifest(&cluster(), &id(1)).to_string();
+        let key = layout::manifest(&cluster(), &id_at_hour(1)).to_string();
         let good = storage.get(&key).await;
         let bad = if is_truncated { b"{".to_vec() } else { with_newer_format(&good) };
         storage.put(&key, &bad).await;
 
         let inventory = repository.inventory(&cluster()).await.unwrap();
         assert!(inventory.incomplete && inventory.unusable.len() == 1, "{:?}", inventory.unusable);
-        assert_eq!(inventory.candidates(&BTreeMap::new(), time(99)).len(), 2);
+        assert_eq!(inventory.candidates(&BTreeMap::new(), time_at_hour(99)).len(), 2);
         let swept = repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
         // Both the unreadable manifest's image, identified by its key, and the orphan are kept.
         assert_eq!((swept.unsure.0, swept.gone.0), (2, 1), "{swept:?}");
@@ -373,23 +392,25 @@ async fn unreadable_manifest_protects_all_orphan_images() {
         let inventory = repository.inventory(&cluster()).await.unwrap();
         let swept = repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
         assert_eq!((swept.unsure.0, swept.gone), (0, (1, 2)));
-        let loaded = repository.manifest(&cluster(), &id(1)).await.unwrap();
-        repository.verify_object(&loaded.manifest.image, &Hidden).await.unwrap();
+        let loaded = repository.manifest(&cluster(), &id_at_hour(1)).await.unwrap();
+        repository.verify_object(&loaded.manifest.image, &NoProgress).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn manifest_committed_after_the_inventory_protects_its_image() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let TestStore { repository, storage, .. } = init_in_memory(&keys).await;
     save_snapshots(&repository, &keys, 0..2).await;
 
-    let data = text(20_000);
-    let started = repository.begin_image(&cluster(), options(&keys), id(5).time(), 5, ()).await;
+    let data = compressible_bytes(20_000);
+    let started = repository
+        .begin_image(&cluster(), test_seal_options(&keys), id_at_hour(5).time(), 5, ())
+        .await;
     let mut upload = started.unwrap();
     upload.write(data.clone().into()).await.unwrap();
     let (staged, ()) = upload.finish().await.unwrap();
-    let stored = repository.publish_image(staged, &id(5)).await.unwrap();
+    let stored = repository.publish_image(staged, &id_at_hour(5)).await.unwrap();
     let verified = repository.read_back(&stored).await.unwrap();
 
     let inventory = repository.inventory(&cluster()).await.unwrap();
@@ -398,70 +419,75 @@ async fn manifest_committed_after_the_inventory_protects_its_image() {
     assert_eq!(repository.sweep(&cluster(), &inventory, dry_run_options).await.unwrap().gone.0, 2);
 
     let image = verified.describe(Sha256Digest::of(&data));
-    let committed = repository.commit(manifest(&id(5), &data, image), None).await.unwrap().manifest;
+    let committed = repository
+        .commit(test_manifest(&id_at_hour(5), &data, image), None)
+        .await
+        .unwrap()
+        .manifest;
     let swept = repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
     assert_eq!(swept.gone.0, 0);
-    repository.verify_object(&committed.image, &Hidden).await.unwrap();
+    repository.verify_object(&committed.image, &NoProgress).await.unwrap();
     assert_eq!(
         storage.keys().await,
         expected_keys(
             &[
-                snapshot_keys(&id(0), false),
-                snapshot_keys(&id(1), false),
-                snapshot_keys(&id(5), false)
+                snapshot_keys(&id_at_hour(0), false),
+                snapshot_keys(&id_at_hour(1), false),
+                snapshot_keys(&id_at_hour(5), false)
             ],
             &[]
         )
     );
 
     // An image is also kept if its new manifest is unreadable.
-    storage.put(&format!("default/images/{}.db.zst.age", id(9)), b"x").await;
+    storage.put(&format!("default/images/{}.db.zst.age", id_at_hour(9)), b"x").await;
     let inventory = repository.inventory(&cluster()).await.unwrap();
-    storage.put(layout::manifest(&cluster(), &id(9)).as_ref(), b"{").await;
+    storage.put(layout::manifest(&cluster(), &id_at_hour(9)).as_ref(), b"{").await;
     let swept = repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
     assert_eq!((swept.gone.0, swept.unsure.0, swept.unusable.len()), (0, 1, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grace_period_applies_to_an_image_under_its_staging_key() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let backend = init_on_all_backends(&keys).await.pop().unwrap();
     let TestStore { repository, storage, server, _dir } = backend;
-    let interceptor = server.as_ref().unwrap().refusals.clone();
-    interceptor.refuse("CopyObject", "AccessDenied", usize::MAX);
+    let interceptor = server.as_ref().unwrap().interceptor.clone();
+    interceptor.reject("CopyObject", "AccessDenied", usize::MAX);
     let manifests = save_snapshots(&repository, &keys, 0..2).await;
     assert!(manifests[0].image.key.ends_with(".part"), "{}", manifests[0].image.key);
 
-    delete(&repository, id(0), time(9), false).await.unwrap();
+    delete(&repository, id_at_hour(0), time_at_hour(9), false).await.unwrap();
     let inventory = repository.inventory(&cluster()).await.unwrap();
     let swept =
         repository.sweep(&cluster(), &inventory, with_grace(Duration::hours(1))).await.unwrap();
     assert_eq!((swept.gone.0, swept.waiting.0), (0, 1));
 
     // Without a grace period, the objects are removed even if the local clock is behind.
-    let slow_clock = SweepOptions { now: time(0) - Duration::days(9999), ..with_grace(NO_GRACE) };
+    let slow_clock =
+        SweepOptions { now: time_at_hour(0) - Duration::days(9999), ..with_grace(NO_GRACE) };
     let swept = repository.sweep(&cluster(), &inventory, slow_clock).await.unwrap();
     assert_eq!(swept.gone.0, 3, "{swept:?}");
 
-    let manifest = layout::manifest(&cluster(), &id(1));
-    let pieces = layout::pieces(&cluster(), &id(1));
+    let manifest = layout::manifest(&cluster(), &id_at_hour(1));
+    let pieces = layout::pieces(&cluster(), &id_at_hour(1));
     let remaining = [manifests[1].image.key.as_str(), manifest.as_ref(), pieces.as_ref()];
     assert_eq!(split_off_ledger_pages(storage.keys().await), (expected_keys(&[], &remaining), 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backend_that_denies_deletes_keeps_snapshots_intact_and_accepts_saves() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let TestStore { repository, storage, server, _dir } =
         init_on_all_backends(&keys).await.pop().unwrap();
-    let interceptor = server.as_ref().unwrap().refusals.clone();
+    let interceptor = server.as_ref().unwrap().interceptor.clone();
     save_snapshots(&repository, &keys, 0..2).await;
-    storage.put(&format!("default/images/{}.db.zst.age", id(7)), b"x").await;
+    storage.put(&format!("default/images/{}.db.zst.age", id_at_hour(7)), b"x").await;
 
     for operation in ["DeleteObjects", "DeleteObject"] {
-        interceptor.refuse(operation, "AccessDenied", usize::MAX);
+        interceptor.reject(operation, "AccessDenied", usize::MAX);
     }
-    let outcome = delete(&repository, id(0), time(9), false).await.unwrap();
+    let outcome = delete(&repository, id_at_hour(0), time_at_hour(9), false).await.unwrap();
     assert_eq!(outcome, PruneOutcome::Withheld);
 
     let manifests = save_snapshots(&repository, &keys, 2..3).await;
@@ -474,36 +500,39 @@ async fn backend_that_denies_deletes_keeps_snapshots_intact_and_accepts_saves() 
 
     interceptor.clear();
     for hour in 0..3 {
-        let loaded = repository.manifest(&cluster(), &id(hour)).await.unwrap();
-        repository.verify_object(&loaded.manifest.image, &Hidden).await.unwrap();
+        let loaded = repository.manifest(&cluster(), &id_at_hour(hour)).await.unwrap();
+        repository.verify_object(&loaded.manifest.image, &NoProgress).await.unwrap();
     }
     assert!(!manifests[0].image.key.ends_with(".part"));
 
     // If the deletion cannot be logged, both the manifest and the snapshot data are kept.
     let inventory = repository.inventory(&cluster()).await.unwrap();
     repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
-    let snapshots =
-        [snapshot_keys(&id(0), false), snapshot_keys(&id(1), false), snapshot_keys(&id(2), false)];
+    let snapshots = [
+        snapshot_keys(&id_at_hour(0), false),
+        snapshot_keys(&id_at_hour(1), false),
+        snapshot_keys(&id_at_hour(2), false),
+    ];
     assert_eq!(storage.keys().await, expected_keys(&snapshots, &[]));
 
-    interceptor.refuse("PutObject", "AccessDenied", usize::MAX);
-    let outcome = delete(&repository, id(0), time(9), false).await.unwrap();
+    interceptor.reject("PutObject", "AccessDenied", usize::MAX);
+    let outcome = delete(&repository, id_at_hour(0), time_at_hour(9), false).await.unwrap();
     assert_eq!(outcome, PruneOutcome::Withheld, "nothing can be noted");
     assert_eq!(storage.keys().await, expected_keys(&snapshots, &[]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holds_are_checked_at_deletion_and_can_be_released() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     for TestStore { repository, storage, server: _server, _dir } in
         init_on_all_backends(&keys).await
     {
         save_snapshots(&repository, &keys, 0..3).await;
         let hold = |hour, expires_at| Hold {
-            snapshot: id(hour),
+            snapshot: id_at_hour(hour),
             reason: "ticket 42".to_owned(),
             by: Some("ops".to_owned()),
-            created_at: time(9),
+            created_at: time_at_hour(9),
             expires_at,
             stream: None,
             holders: Vec::new(),
@@ -512,13 +541,13 @@ async fn holds_are_checked_at_deletion_and_can_be_released() {
         };
 
         repository.hold(&cluster(), &hold(0, None)).await.unwrap();
-        repository.hold(&cluster(), &hold(1, Some(time(10)))).await.unwrap();
-        storage.put(layout::hold(&cluster(), &id(2)).as_ref(), b"{").await;
-        let holds = repository.holds(&cluster(), time(10)).await.unwrap();
-        let held: Vec<_> = holds.values().map(|state| state.holding().is_some()).collect();
+        repository.hold(&cluster(), &hold(1, Some(time_at_hour(10)))).await.unwrap();
+        storage.put(layout::hold(&cluster(), &id_at_hour(2)).as_ref(), b"{").await;
+        let holds = repository.holds(&cluster(), time_at_hour(10)).await.unwrap();
+        let held: Vec<_> = holds.values().map(|state| state.hold_description().is_some()).collect();
         assert_eq!(held, [true, false, true], "{holds:?}");
-        assert!(matches!(holds[&id(2)], HoldState::Unreadable(_)));
-        assert!(holds[&id(0)].holding().unwrap().contains("by ops: ticket 42"));
+        assert!(matches!(holds[&id_at_hour(2)], HoldState::Unreadable(_)));
+        assert!(holds[&id_at_hour(0)].hold_description().unwrap().contains("by ops: ticket 42"));
 
         for (hour, now, outcome) in [
             (0, 10, PruneOutcome::Held),
@@ -526,30 +555,34 @@ async fn holds_are_checked_at_deletion_and_can_be_released() {
             (2, 10, PruneOutcome::Held),
             (1, 10, PruneOutcome::Deleted),
         ] {
-            let actual = delete(&repository, id(hour), time(now), false).await;
+            let actual = delete(&repository, id_at_hour(hour), time_at_hour(now), false).await;
             assert_eq!(actual.unwrap(), outcome, "{hour} at {now}");
         }
 
         // A hold file that names another snapshot is not trusted, but still protects this snapshot.
-        let foreign = storage.get(layout::hold(&cluster(), &id(0)).as_ref()).await;
-        storage.put(layout::hold(&cluster(), &id(2)).as_ref(), &foreign).await;
-        let state = repository.hold_of(&cluster(), &id(2), time(10)).await.unwrap().unwrap();
+        let foreign = storage.get(layout::hold(&cluster(), &id_at_hour(0)).as_ref()).await;
+        storage.put(layout::hold(&cluster(), &id_at_hour(2)).as_ref(), &foreign).await;
+        let state = repository
+            .hold_of(&cluster(), &id_at_hour(2), time_at_hour(10))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(matches!(state, HoldState::Unreadable(_)), "{state:?}");
 
-        assert!(repository.release(&cluster(), &id(0)).await.unwrap());
-        assert!(!repository.release(&cluster(), &id(0)).await.unwrap());
+        assert!(repository.release(&cluster(), &id_at_hour(0)).await.unwrap());
+        assert!(!repository.release(&cluster(), &id_at_hour(0)).await.unwrap());
 
         // An expired hold is removed together with its snapshot.
-        let holds = repository.holds(&cluster(), time(10)).await.unwrap();
-        assert_eq!(holds.keys().copied().collect::<Vec<_>>(), [id(2)]);
-        delete(&repository, id(2), time(10), true).await.unwrap();
-        assert!(repository.holds(&cluster(), time(10)).await.unwrap().is_empty());
+        let holds = repository.holds(&cluster(), time_at_hour(10)).await.unwrap();
+        assert_eq!(holds.keys().copied().collect::<Vec<_>>(), [id_at_hour(2)]);
+        delete(&repository, id_at_hour(2), time_at_hour(10), true).await.unwrap();
+        assert!(repository.holds(&cluster(), time_at_hour(10)).await.unwrap().is_empty());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_with_missing_or_truncated_image_counts_as_corrupt() {
-    let keys = Keys::new();
+    let keys = AgeKeys::new();
     let TestStore { repository, storage, .. } = init_in_memory(&keys).await;
     let manifests = save_snapshots(&repository, &keys, 0..3).await;
 
@@ -558,20 +591,31 @@ async fn snapshot_with_missing_or_truncated_image_counts_as_corrupt() {
     storage.put(&manifests[1].image.key, b"cut").await;
 
     let inventory = repository.inventory(&cluster()).await.unwrap();
-    let audited = BTreeMap::from([(id(0), Proof::Audited), (id(1), Proof::Audited)]);
-    let proofs: Vec<_> =
-        inventory.candidates(&audited, time(99)).iter().map(|candidate| candidate.proof).collect();
-    assert_eq!(proofs, [Proof::Damaged, Proof::Damaged, Proof::Audited]);
+    let audited = BTreeMap::from([
+        (id_at_hour(0), VerificationStatus::Audited),
+        (id_at_hour(1), VerificationStatus::Audited),
+    ]);
+    let proofs: Vec<_> = inventory
+        .candidates(&audited, time_at_hour(99))
+        .iter()
+        .map(|candidate| candidate.proof)
+        .collect();
+    assert_eq!(
+        proofs,
+        [VerificationStatus::Damaged, VerificationStatus::Damaged, VerificationStatus::Audited]
+    );
 }
 
 /// Deletes two of four snapshots and runs garbage collection.
 async fn prune(repository: &Repository) -> etcdr_repository::Result<()> {
     let inventory = repository.inventory(&cluster()).await?;
-    let deletions = [0, 2].map(|hour| (id(hour), "unneeded".to_owned())).to_vec();
+    let deletions = [0, 2].map(|hour| (id_at_hour(hour), "unneeded".to_owned())).to_vec();
     let recorded =
-        repository.record_pruned(&cluster(), &inventory, deletions, None, time(9)).await?;
+        repository.record_pruned(&cluster(), &inventory, deletions, None, time_at_hour(9)).await?;
     for hour in [0, 2] {
-        repository.delete_snapshot(&cluster(), &id(hour), &recorded, time(9), false).await?;
+        repository
+            .delete_snapshot(&cluster(), &id_at_hour(hour), &recorded, time_at_hour(9), false)
+            .await?;
     }
     repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.map(drop)
 }
@@ -579,40 +623,44 @@ async fn prune(repository: &Repository) -> etcdr_repository::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: exhaustive loop"]
 async fn interrupted_prune_leaves_intact_snapshots_and_the_next_prune_finishes() {
-    let keys = Keys::new();
-    let expected = expected_keys(&[snapshot_keys(&id(1), true), snapshot_keys(&id(3), true)], &[]);
+    let keys = AgeKeys::new();
+    let expected = expected_keys(
+        &[snapshot_keys(&id_at_hour(1), true), snapshot_keys(&id_at_hour(3), true)],
+        &[],
+    );
     let pair = sign::generate().unwrap();
     let signer = SigningKey::parse(&pair.secret_file, "s").unwrap();
-    let data = text(5_000);
+    let data = compressible_bytes(5_000);
     let mut operations = None;
 
-    for mode in [How::Broken, How::Lost, How::Denied] {
+    for mode in [FailureMode::ServerError, FailureMode::ResponseLost, FailureMode::PermissionDenied]
+    {
         for operation in 0.. {
             let inner = Arc::new(InMemory::new());
             let store = FaultStore::new(inner.clone());
-            let repository = init(Arc::new(store.clone()), &keys).await;
+            let repository = init_test_repository(Arc::new(store.clone()), &keys).await;
             for hour in 0..4 {
-                let saved = save(&repository, hour, &data, options(&keys), Some(&signer));
+                let saved = save(&repository, hour, &data, test_seal_options(&keys), Some(&signer));
                 saved.await.unwrap();
             }
 
             let storage = RawStorage::Memory(inner);
-            storage.put(&format!("default/images/{}.db.zst.age", id(7)), b"x").await;
+            storage.put(&format!("default/images/{}.db.zst.age", id_at_hour(7)), b"x").await;
             storage.put("default/images/20261122T010000Z-00000007.part", b"x").await;
 
             // Every operation from this one onward fails, which leaves the same state as a kill.
-            store.set(Some(Fault { from: operation, to: u64::MAX, how: mode }));
+            store.set_fault(Some(Fault { from: operation, to: u64::MAX, mode }));
             let outcome = prune(&repository).await;
-            let count = store.operations();
-            store.set(None);
+            let count = store.operation_count();
+            store.set_fault(None);
 
             let listed = repository.list(&cluster()).await.unwrap().ids;
-            for kept in [id(1), id(3)] {
+            for kept in [id_at_hour(1), id_at_hour(3)] {
                 assert!(listed.contains(&kept), "{mode:?} at {operation}: {kept} is gone");
             }
             for id in &listed {
                 let loaded = repository.manifest(&cluster(), id).await.unwrap();
-                repository.verify_object(&loaded.manifest.image, &Hidden).await.unwrap();
+                repository.verify_object(&loaded.manifest.image, &NoProgress).await.unwrap();
                 let link = repository.chain(&loaded).await.unwrap();
                 assert!(
                     !matches!(link, Chain::Broken { .. }),
@@ -624,8 +672,8 @@ async fn interrupted_prune_leaves_intact_snapshots_and_the_next_prune_finishes()
             let remaining = split_off_ledger_pages(storage.keys().await);
             assert_eq!(remaining, (expected.clone(), 1), "{mode:?} at {operation}: {outcome:?}");
             assert_eq!(
-                chain(&repository, id(3)).await,
-                Chain::Pruned(id(2)),
+                chain(&repository, id_at_hour(3)).await,
+                Chain::Pruned(id_at_hour(2)),
                 "{mode:?} at {operation}"
             );
             if outcome.is_ok() && count <= operation {
@@ -640,7 +688,8 @@ async fn interrupted_prune_leaves_intact_snapshots_and_the_next_prune_finishes()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_hold_updates_do_not_overwrite_each_other() {
-    let repository = Arc::new(init(Arc::new(InMemory::new()), &Keys::new()).await);
+    let repository =
+        Arc::new(init_test_repository(Arc::new(InMemory::new()), &AgeKeys::new()).await);
     let spawn_update = |writer: usize| {
         let repository = Arc::clone(&repository);
         tokio::spawn(async move {
@@ -651,9 +700,9 @@ async fn concurrent_hold_updates_do_not_overwrite_each_other() {
                     _ => String::new(),
                 };
                 let others = before.replace(&format!(" {writer}"), "");
-                Some(Hold { reason: format!("{others} {writer}"), ..crate::support::hold(1) })
+                Some(Hold { reason: format!("{others} {writer}"), ..crate::support::test_hold(1) })
             };
-            repository.change_hold(&cluster(), &id(1), time(3), append_writer).await
+            repository.change_hold(&cluster(), &id_at_hour(1), time_at_hour(3), append_writer).await
         })
     };
 
@@ -662,7 +711,7 @@ async fn concurrent_hold_updates_do_not_overwrite_each_other() {
     }
 
     let Some(HoldState::Holds(combined)) =
-        repository.hold_of(&cluster(), &id(1), time(3)).await.unwrap()
+        repository.hold_of(&cluster(), &id_at_hour(1), time_at_hour(3)).await.unwrap()
     else {
         panic!("it is not held");
     };

@@ -6,8 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::support::silent_fault::{Lie, LyingStore};
-use crate::support::{Keys, hold, id, info, keys_in, options, patience, save, text, time};
+use crate::support::silent_fault::{SilentFault, SilentFaultStore};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, list_object_keys, save, test_hold,
+    test_repository_info, test_retry_policy, test_seal_options, time_at_hour,
+};
 use bytes::Bytes;
 use chrono::Duration;
 use etcdr_repository::{
@@ -17,7 +20,7 @@ use etcdr_repository::{
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage};
 use etcdr_schemas::pause::PauseRecord;
 use etcdr_schemas::report::PruneOutcome;
-use etcdr_schemas::{AuditId, ClusterName, Diagnose, ExitCode, Hidden};
+use etcdr_schemas::{AuditId, ClusterName, Diagnose, ExitCode, NoProgress};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 
@@ -63,8 +66,8 @@ const OBJECT_KINDS: [(&str, &str, &str, Action, Outcome); 14] = [
 
 /// A repository with signed snapshots on a backend that can fail silently.
 struct Fixture {
-    store: LyingStore,
-    keys: Keys,
+    store: SilentFaultStore,
+    keys: AgeKeys,
     signer: SigningKey,
     repository: Repository,
     /// The hour of the next save.
@@ -74,12 +77,14 @@ struct Fixture {
 impl Fixture {
     /// Creates a repository with one signed snapshot.
     async fn new() -> Self {
-        let store = LyingStore::default();
-        let keys = Keys::new();
-        let repository = crate::support::init(Arc::new(store.clone()), &keys).await;
+        let store = SilentFaultStore::default();
+        let keys = AgeKeys::new();
+        let repository = crate::support::init_test_repository(Arc::new(store.clone()), &keys).await;
         let (signer, public) = generate_signing_keys();
         let repository = repository.with_public_key(public);
-        save(&repository, 1, &text(50_000), options(&keys), Some(&signer)).await.unwrap();
+        save(&repository, 1, &compressible_bytes(50_000), test_seal_options(&keys), Some(&signer))
+            .await
+            .unwrap();
         Self { store, keys, signer, repository, next_hour: AtomicU32::new(2) }
     }
 
@@ -94,35 +99,37 @@ impl Fixture {
             Action::Init => {
                 // Remove the existing repository's `etcdr.json`, so that the store can be
                 // initialized again.
-                let info = info(&self.keys);
+                let info = test_repository_info(&self.keys);
                 let location = Location::memory();
                 self.store.inner.delete(&Path::from("etcdr.json")).await.unwrap();
                 let store = Arc::new(self.store.clone());
-                Repository::init_on(store, &location, patience(), info).await?;
+                Repository::init_on(store, &location, test_retry_policy(), info).await?;
             }
             Action::Save => {
-                let options = options(&self.keys);
+                let options = test_seal_options(&self.keys);
                 let hour = self.next_hour.fetch_add(1, Ordering::Relaxed);
-                save(repository, hour, &text(60_000), options, Some(&self.signer)).await?;
+                save(repository, hour, &compressible_bytes(60_000), options, Some(&self.signer))
+                    .await?;
             }
-            Action::Hold => repository.hold(&cluster, &hold(1)).await?,
+            Action::Hold => repository.hold(&cluster, &test_hold(1)).await?,
             Action::Delete => {
                 let inventory = repository.inventory(&cluster).await?;
-                let deletions = vec![(id(1), "a test".to_owned())];
+                let deletions = vec![(id_at_hour(1), "a test".to_owned())];
                 let recorded = repository
-                    .record_pruned(&cluster, &inventory, deletions, None, time(9))
+                    .record_pruned(&cluster, &inventory, deletions, None, time_at_hour(9))
                     .await?;
-                let outcome =
-                    repository.delete_snapshot(&cluster, &id(1), &recorded, time(9), true).await?;
+                let outcome = repository
+                    .delete_snapshot(&cluster, &id_at_hour(1), &recorded, time_at_hour(9), true)
+                    .await?;
                 return Ok(Some(outcome));
             }
             Action::Report => {
-                let name = AuditReportName { audit: AuditId::new(time(3), 7), sequence: 1 };
+                let name = AuditReportName { audit: AuditId::new(time_at_hour(3), 7), sequence: 1 };
                 let json = Bytes::from_static(b"{\"report\":1}\n");
                 repository.write_report(&cluster, name, json, Some(&self.signer)).await?;
             }
             Action::Claim => {
-                let slot = Slot { lineage, schedule: "hourly".to_owned(), tick: time(4) };
+                let slot = Slot { lineage, schedule: "hourly".to_owned(), tick: time_at_hour(4) };
                 assert!(
                     repository.write_claim(&slot, 0, &claim_record()).await?,
                     "nobody else is here"
@@ -132,7 +139,7 @@ impl Fixture {
                 let record = PauseRecord {
                     instance: "me".to_owned(),
                     agent: "a".to_owned(),
-                    written_at: time(4),
+                    written_at: time_at_hour(4),
                     pauses: Vec::new(),
                 };
                 assert!(repository.write_pause(&lineage, 0, &record).await?, "nobody else is here");
@@ -148,7 +155,7 @@ impl Fixture {
         assert_eq!(ids.len(), expected_count, "{context}");
         for id in ids {
             let loaded = self.repository.manifest(&cluster, &id).await.unwrap();
-            self.repository.verify_object(&loaded.manifest.image, &Hidden).await.unwrap();
+            self.repository.verify_object(&loaded.manifest.image, &NoProgress).await.unwrap();
         }
     }
 }
@@ -164,7 +171,7 @@ fn claim_record() -> ClaimRecord {
         instance: "me".to_owned(),
         agent: "a".to_owned(),
         member: None,
-        written_at: time(4),
+        written_at: time_at_hour(4),
         stage: ClaimStage::Working,
     }
 }
@@ -184,13 +191,13 @@ fn assert_corruption_error(error: &Error, context: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_write_is_verified_by_reading_it_back() {
     for (name, substring, suffix, action, outcome) in OBJECT_KINDS {
-        for fault in Lie::OF_WRITES {
+        for fault in SilentFault::WRITE_FAULTS {
             let fixture = Fixture::new().await;
             let context = format!("{fault:?} of {name}");
 
-            fixture.store.lie(fault, substring, suffix);
+            fixture.store.inject_fault(fault, substring, suffix);
             let result = fixture.perform(action).await;
-            assert!(fixture.store.repent() > 0, "{context}: nothing was written");
+            assert!(fixture.store.clear_fault() > 0, "{context}: nothing was written");
             match (outcome, result) {
                 (Outcome::CorruptionError, Err(error)) => assert_corruption_error(&error, &context),
                 (Outcome::Withheld, Ok(Some(PruneOutcome::Withheld))) => {}
@@ -203,7 +210,7 @@ async fn every_write_is_verified_by_reading_it_back() {
                 // With the fault removed, the same action succeeds despite any leftover objects.
                 let retry = match action {
                     // The corrupt object already occupies this sequence number.
-                    Action::Claim | Action::Pause if fault != Lie::Swallow => continue,
+                    Action::Claim | Action::Pause if fault != SilentFault::DropWrite => continue,
                     // No two signatures are equal, and the first attempt's signature already
                     // exists.
                     Action::Report => continue,
@@ -218,14 +225,14 @@ async fn every_write_is_verified_by_reading_it_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_save_leaves_no_manifest() {
     for suffix in [".json", ".minisig"] {
-        for fault in Lie::OF_WRITES {
+        for fault in SilentFault::WRITE_FAULTS {
             let fixture = Fixture::new().await;
-            let before = keys_in(&*fixture.store.inner).await;
-            fixture.store.lie(fault, "/manifests/", suffix);
+            let before = list_object_keys(&*fixture.store.inner).await;
+            fixture.store.inject_fault(fault, "/manifests/", suffix);
             fixture.perform(Action::Save).await.unwrap_err();
-            fixture.store.repent();
+            fixture.store.clear_fault();
 
-            let mut remaining = keys_in(&*fixture.store.inner).await;
+            let mut remaining = list_object_keys(&*fixture.store.inner).await;
             // Snapshot data and its chunk checksums are orphans, which garbage collection deletes.
             let is_image_key = |key: &str| key.contains("/images/") || key.contains("/pieces/");
             remaining.retain(|key| !before.contains(key) && !is_image_key(key));
@@ -243,27 +250,27 @@ async fn failed_save_leaves_no_manifest() {
 async fn ignored_delete_is_not_reported_as_deleted() {
     let cluster = ClusterName::default();
     let fixture = Fixture::new().await;
-    fixture.store.lie(Lie::Keep, "/manifests/", ".json");
+    fixture.store.inject_fault(SilentFault::IgnoreDelete, "/manifests/", ".json");
     assert_eq!(fixture.perform(Action::Delete).await.unwrap(), Some(PruneOutcome::Withheld));
-    assert!(fixture.store.repent() > 0);
+    assert!(fixture.store.clear_fault() > 0);
     fixture.assert_snapshots_intact(1, "a manifest that is kept").await;
-    let remaining = keys_in(&*fixture.store.inner).await;
+    let remaining = list_object_keys(&*fixture.store.inner).await;
     assert!(remaining.iter().all(|key| !key.contains("/deleted/")), "{remaining:?}");
 
     fixture.perform(Action::Hold).await.unwrap();
-    fixture.store.lie(Lie::Keep, "/holds/", "");
-    let error = fixture.repository.release(&cluster, &id(1)).await.unwrap_err();
+    fixture.store.inject_fault(SilentFault::IgnoreDelete, "/holds/", "");
+    let error = fixture.repository.release(&cluster, &id_at_hour(1)).await.unwrap_err();
     assert_corruption_error(&error, "a hold that is kept");
-    fixture.store.repent();
-    assert!(fixture.repository.release(&cluster, &id(1)).await.unwrap());
+    fixture.store.clear_fault();
+    assert!(fixture.repository.release(&cluster, &id_at_hour(1)).await.unwrap());
 
     assert_eq!(fixture.perform(Action::Delete).await.unwrap(), Some(PruneOutcome::Deleted));
     let inventory = fixture.repository.inventory(&cluster).await.unwrap();
-    let now = time(24 * 365);
+    let now = time_at_hour(24 * 365);
     let options = SweepOptions { now, age: Duration::zero(), dry_run: false };
-    fixture.store.lie(Lie::Keep, "/images/", "");
+    fixture.store.inject_fault(SilentFault::IgnoreDelete, "/images/", "");
     let swept = fixture.repository.sweep(&cluster, &inventory, options).await.unwrap();
-    assert!(fixture.store.repent() > 0);
+    assert!(fixture.store.clear_fault() > 0);
     assert_eq!((swept.withheld, swept.objects.len()), (1, swept.objects.len()), "{swept:?}");
     assert!(swept.objects.iter().any(|object| object.outcome == Some(PruneOutcome::Withheld)));
 }
@@ -276,24 +283,24 @@ async fn commit_that_cannot_be_rolled_back_is_reported_as_uncertain() {
     let store = crate::support::fault::FaultStore::new(Arc::new(fixture.store.clone()));
     let shared = Arc::new(store.clone());
     let location = Location::memory();
-    let repository = Repository::open_on(shared, &location, patience()).await.unwrap();
+    let repository = Repository::open_on(shared, &location, test_retry_policy()).await.unwrap();
     let save_at_hour = |hour| {
-        let options = options(&fixture.keys);
+        let options = test_seal_options(&fixture.keys);
         let repository = repository.clone();
-        async move { save(&repository, hour, &text(9_000), options, None).await }
+        async move { save(&repository, hour, &compressible_bytes(9_000), options, None).await }
     };
     save_at_hour(5).await.unwrap();
 
     let operations = {
-        store.set(None);
+        store.set_fault(None);
         save_at_hour(6).await.unwrap();
-        store.operations()
+        store.operation_count()
     };
 
     // The last operation of a save reads the manifest back. This save also reads one more earlier
     // manifest than the previous save did. All later operations are attempts to roll back.
-    let mode = crate::support::fault::How::Denied;
-    store.set(Some(crate::support::fault::Fault { from: operations, to: u64::MAX, how: mode }));
+    let mode = crate::support::fault::FailureMode::PermissionDenied;
+    store.set_fault(Some(crate::support::fault::Fault { from: operations, to: u64::MAX, mode }));
     let error = save_at_hour(7).await.unwrap_err();
     assert!(matches!(error, Error::CommitUnsure { .. }), "{error:?}");
     assert!(error.diagnosis().safe.contains("appears in the snapshot list"));

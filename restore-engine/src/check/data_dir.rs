@@ -12,7 +12,7 @@ use prost::Message as _;
 use serde::Deserialize;
 
 use super::error_to_finding;
-use super::semantic::{self, Examined, Semantic};
+use super::semantic::{self, DatabaseVerdict, Semantic};
 use super::structure::Structure;
 use crate::disk::local::{LocalFile, Lock};
 use crate::error::{Error, Result};
@@ -77,7 +77,7 @@ pub fn data_dir_quickly(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataD
             Ok(db) => Structure::from_findings(&db, Vec::new())?,
             Err(error) => Structure { facts: None, findings: vec![error_to_finding(error)?] },
         };
-        Ok(Examined { structure, semantic: None })
+        Ok(DatabaseVerdict { structure, semantic: None })
     })
 }
 
@@ -85,7 +85,7 @@ pub fn data_dir_quickly(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataD
 fn check_data_dir(
     data_dir: &Path,
     wal_dir: Option<&Path>,
-    check_database: impl FnOnce(LocalFile) -> Result<Examined>,
+    check_database: impl FnOnce(LocalFile) -> Result<DatabaseVerdict>,
 ) -> Result<DataDir> {
     let default_wal_dir = data_dir.join("member/wal");
     let snap_dir = data_dir.join("member/snap");
@@ -99,7 +99,7 @@ fn check_data_dir(
     let RaftSnapshotSelection { selected, skipped } = select_raft_snapshot(&snap_dir, Some(&log))?;
     let raft_snapshot = selected.map(|(_, snap)| snap);
     let db_path = database_path(&snap_dir, raft_snapshot.as_ref());
-    let Examined { structure, semantic } = check_database(LocalFile::open(&db_path)?)?;
+    let DatabaseVerdict { structure, semantic } = check_database(LocalFile::open(&db_path)?)?;
     let rows = semantic.map_or_else(Vec::new, |Semantic { findings, .. }| findings);
 
     let mut findings = [structure.findings.clone(), skipped].concat();
@@ -195,7 +195,7 @@ pub(crate) fn select_raft_snapshot(
     let mut selection = RaftSnapshotSelection::default();
     for path in paths.into_iter().rev() {
         let reason = match snap::load(&path)? {
-            Some(snap) if log.is_none_or(|log| log.knows(&snap.metadata)) => {
+            Some(snap) if log.is_none_or(|log| log.has_committed_snapshot(&snap.metadata)) => {
                 selection.selected = Some((path, snap));
                 break;
             }

@@ -10,8 +10,8 @@ use super::error_to_finding;
 use super::structure::{Outline, Structure, structure};
 use crate::error::{Error, Result};
 use crate::findings;
-use crate::stream::intake::{Intake, Sink};
-use crate::stream::{Expected, Form};
+use crate::stream::intake::{FileReceiver, Sink};
+use crate::stream::{ExpectedChecksum, FileFormat};
 
 /// The size of each read when a file is read sequentially.
 const READ_CHUNK_BYTES: usize = 1 << 20;
@@ -84,7 +84,7 @@ pub struct Content {
     pub sha256: Option<Sha256Digest>,
     /// The form of the file (with or without etcd's trailing checksum), or `None` if it could not
     /// be read to the end.
-    pub form: Option<Form>,
+    pub form: Option<FileFormat>,
     /// The problems found.
     pub findings: Vec<Finding>,
 }
@@ -96,7 +96,7 @@ pub struct Content {
 /// Returns [`Error::Source`] if `chunks` yields an error.
 pub fn content(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
-    expected: Option<Expected>,
+    expected: Option<ExpectedChecksum>,
     progress: &dyn Progress,
 ) -> Result<Content> {
     check_chunks(chunks, expected, &mut NullSink, progress)
@@ -108,7 +108,7 @@ pub fn content(
 /// See [`content`].
 pub fn content_and_outline(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
-    expected: Option<Expected>,
+    expected: Option<ExpectedChecksum>,
     progress: &dyn Progress,
 ) -> Result<(Content, Outline)> {
     let mut outline = Outline::default();
@@ -118,12 +118,12 @@ pub fn content_and_outline(
 /// Verifies `chunks` at the `content` level while passing the database bytes to `sink`.
 pub(super) fn check_chunks(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
-    expected: Option<Expected>,
+    expected: Option<ExpectedChecksum>,
     sink: &mut dyn Sink,
     progress: &dyn Progress,
 ) -> Result<Content> {
     progress.begin("read", expected.map(|expected| expected.size));
-    let mut intake = Intake::new(expected);
+    let mut intake = FileReceiver::new(expected);
     let mut content = Content { size: 0, sha256: None, form: None, findings: Vec::new() };
 
     for chunk in chunks {
@@ -148,7 +148,7 @@ pub(super) fn check_chunks(
         Err(error) => content.findings.push(error_to_finding(error)?),
     }
 
-    if content.form == Some(Form::RawDatabase) && expected.is_none() {
+    if content.form == Some(FileFormat::RawDatabase) && expected.is_none() {
         let message = "the file is a raw database, so it has no checksum";
         content.findings.push(findings::DIGEST_NONE.at("the end of the file", message));
     }

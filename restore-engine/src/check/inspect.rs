@@ -18,7 +18,7 @@ use etcdr_schemas::report::inspect::{
     Space,
 };
 use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
-use etcdr_schemas::{ClusterId, Hidden, MemberId, Progress, RaftIndex, ReadAt, Term};
+use etcdr_schemas::{ClusterId, MemberId, NoProgress, Progress, RaftIndex, ReadAt, Term};
 
 use super::data_dir::{self, MembershipChanges, check_startup_conditions, unknown_member_finding};
 use super::error_to_finding;
@@ -33,6 +33,10 @@ use crate::format::wal::{self, survey::Survey};
 use crate::{findings, stream};
 use census::Census;
 use keys::{LeafStats, LeafStatsVisitor, PrefixInterner};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::disk_damage;
 
 mod census;
 pub(crate) mod keys;
@@ -65,8 +69,9 @@ pub fn file(path: &Path, options: Options, progress: &dyn Progress) -> Result<In
     let result = std::thread::scope(|scope| {
         let second_handle = LocalFile::open(path)?;
         let checksum_thread =
-            scope.spawn(move || check_file(second_handle, Level::Content, &Hidden));
-        let report = database(subject, Form::RawDatabase, &image, disk_damage, options, progress)?;
+            scope.spawn(move || check_file(second_handle, Level::Content, &NoProgress));
+        let report =
+            database(subject, Form::RawDatabase, &image, is_bad_sector_error, options, progress)?;
 
         let thread_error = || Error::Source {
             source: io::Error::other("the checksum thread stopped unexpectedly"),
@@ -76,7 +81,7 @@ pub fn file(path: &Path, options: Options, progress: &dyn Progress) -> Result<In
     });
     let (content, mut report) = result?;
 
-    let is_snapshot = stream::Form::of_size(image.size()) == stream::Form::Snapshot;
+    let is_snapshot = stream::FileFormat::of_size(image.size()) == stream::FileFormat::Snapshot;
     if is_snapshot {
         report.form = Form::SnapshotFile;
     }
@@ -126,7 +131,7 @@ pub fn database<R: ReadAt>(
     options: Options,
     progress: &dyn Progress,
 ) -> Result<InspectReport> {
-    let source = Tolerant::new(source, is_damage);
+    let source = BadSectorReader::new(source, is_damage);
     let mut report = empty_report(subject, form, source.size());
     inspect_into(&source, &mut report, options, progress)?;
     report.findings.extend(source.findings());
@@ -148,7 +153,8 @@ fn inspect_into<R: ReadAt>(
             report.findings.push(error_to_finding(error)?);
             let mut page_sizes = report.metas.iter().map(|meta| meta.page_size);
             let page_size = page_sizes.find(|size| is_plausible_page_size(*size));
-            let strays = structure::strays(source, page_size.unwrap_or(DEFAULT_PAGE_SIZE))?;
+            let strays =
+                structure::scan_stray_pages(source, page_size.unwrap_or(DEFAULT_PAGE_SIZE))?;
             report.recovery = Some(build_recovery(0, 1, Some(strays)));
             return Ok(());
         }
@@ -261,7 +267,7 @@ fn read_meta_pages<R: ReadAt>(source: &R) -> Result<Vec<MetaPage>> {
         freelist: meta.freelist,
         high_water_mark: meta.high_water_mark,
     };
-    Ok((0..).zip(meta::read_both(source)?).map(to_report).collect())
+    Ok((0..).zip(meta::read_both_metas(source)?).map(to_report).collect())
 }
 
 fn space_usage<R: ReadAt>(db: &Db<R>, check: &StructureCheck, census: &Census) -> Space {
@@ -290,8 +296,8 @@ fn build_recovery(rows_read: u64, lost_parts: u64, strays: Option<StrayPages>) -
         lost_parts,
         stray_pages: strays.tree_pages,
         stray_revisions: strays.key_bucket_rows,
-        newest_stray_revision: strays.newest,
-        stray_roots: strays.roots,
+        newest_stray_revision: strays.newest_revision,
+        stray_roots: strays.root_candidates,
         other_meta: None,
     }
 }
@@ -306,7 +312,7 @@ fn inspect_other_meta<R: ReadAt>(db: &Db<R>) -> Result<Option<OtherMeta>> {
     let Some((page, meta)) = other else { return Ok(None) };
 
     let (other_db, problem) = Db::open_damaged(db.source(), Some(page))?;
-    let (check, census, _) = run_census(&other_db, 1, &Hidden)?;
+    let (check, census, _) = run_census(&other_db, 1, &NoProgress)?;
     let is_damage = |finding: &Finding| finding.severity == Severity::Damage;
     let is_intact = problem.is_none() && !check.findings.iter().any(is_damage);
     let page = page as u64;
@@ -352,7 +358,9 @@ pub fn data_dir(
 
     let db_path = data_dir::database_path(&snap_dir, snap);
     let mut report = match LocalFile::open(&db_path) {
-        Ok(file) => database(subject, Form::DataDirectory, file, disk_damage, options, progress)?,
+        Ok(file) => {
+            database(subject, Form::DataDirectory, file, is_bad_sector_error, options, progress)?
+        }
         Err(error) if is_not_found(&error) && log.is_some() => {
             let mut report = empty_report(subject, Form::DataDirectory, 0);
             let message = format!("the database file {} does not exist", db_path.display());
@@ -402,7 +410,7 @@ fn check_trailing_data(wal_dir: &Path, log: &wal::LogFacts) -> Option<Finding> {
         return None;
     }
 
-    let survey = Survey::of(wal_dir);
+    let survey = Survey::from_dir(wal_dir);
     let damage = survey.first_damage()?;
     let last_index = log.entries.map_or(0, |(_, last_index)| last_index);
     let has_later_entries = survey.position().is_some_and(|wal| wal.last_index.0 > last_index);
@@ -490,7 +498,7 @@ pub type IsDamage = fn(&io::Error) -> bool;
 
 /// Returns `true` if `error` is one that a disk returns for an unreadable sector.
 #[must_use]
-pub fn disk_damage(error: &io::Error) -> bool {
+pub fn is_bad_sector_error(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let code = error.raw_os_error();
     [Errno::IO, Errno::UCLEAN, Errno::BADMSG].iter().any(|errno| Some(errno.raw_os_error()) == code)
@@ -507,13 +515,13 @@ struct BadRanges {
 
 /// A reader that returns zeros for unreadable ranges and records them, so that the surrounding data
 /// can still be read.
-pub(crate) struct Tolerant<R> {
+pub(crate) struct BadSectorReader<R> {
     inner: R,
     is_damage: IsDamage,
     bad_ranges: Mutex<BadRanges>,
 }
 
-impl<R: ReadAt> Tolerant<R> {
+impl<R: ReadAt> BadSectorReader<R> {
     pub(crate) fn new(inner: R, is_damage: IsDamage) -> Self {
         Self { inner, is_damage, bad_ranges: Mutex::default() }
     }
@@ -552,7 +560,7 @@ impl<R: ReadAt> Tolerant<R> {
     }
 }
 
-impl<R: ReadAt> ReadAt for Tolerant<R> {
+impl<R: ReadAt> ReadAt for BadSectorReader<R> {
     fn size(&self) -> u64 {
         self.inner.size()
     }
@@ -566,7 +574,7 @@ impl<R: ReadAt> ReadAt for Tolerant<R> {
 
         // Retrying smaller reads helps only on a disk, which loses single sectors. Compressed
         // snapshot data loses whole frames.
-        if buf.len() > MIN_READ_BYTES && disk_damage(&error) {
+        if buf.len() > MIN_READ_BYTES && is_bad_sector_error(&error) {
             let (left, right) = buf.split_at_mut((buf.len() / 2).next_multiple_of(MIN_READ_BYTES));
             self.read_exact_at(left, offset)?;
             return self.read_exact_at(right, offset.saturating_add(left.len() as u64));
@@ -605,7 +613,7 @@ mod tests {
 
     #[test]
     fn only_bad_sectors_read_as_zeros() {
-        let disk = Tolerant::new(FaultyDisk(vec![5000, 9000, 300_000]), disk_damage);
+        let disk = BadSectorReader::new(FaultyDisk(vec![5000, 9000, 300_000]), is_bad_sector_error);
         let mut bytes = vec![0; 1 << 20];
         disk.read_exact_at(&mut bytes, 0).unwrap();
 
@@ -617,7 +625,7 @@ mod tests {
 
     #[test]
     fn unreachable_storage_returns_error() {
-        let disk = Tolerant::new(FaultyDisk(vec![5000]), |_| false);
+        let disk = BadSectorReader::new(FaultyDisk(vec![5000]), |_| false);
         assert!(disk.read_exact_at(&mut [0; 8192], 0).is_err());
         assert!(disk.findings().is_empty());
     }

@@ -19,25 +19,29 @@ use etcdr_schemas::report::{
     Tally,
 };
 use etcdr_schemas::stream::RowSum;
-use etcdr_schemas::{Hidden, Progress, ReadAt};
+use etcdr_schemas::{NoProgress, Progress, ReadAt};
 
 use super::error_to_finding;
 use super::file::{self, Content};
 use super::structure::{Outline, Structure, check_with_visitor, structure};
-use crate::format::bolt::page_reader::walk;
+use crate::format::bolt::page_reader::walk_leaves;
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
 use crate::format::facts::{ImageFacts, facts_and_key_bucket};
-use crate::kubernetes::without_chance;
+use crate::kubernetes::merge_spurious_key_names;
 use crate::scan::fingerprint::NameInterner;
 use crate::scan::key_hash::KeyHasher;
-use crate::scan::keys::{KeyTracker, Marks};
+use crate::scan::keys::{KeyTracker, MarkLimits};
 use crate::scan::rows::ScanExtent;
-use crate::stream::Expected;
+use crate::stream::ExpectedChecksum;
 use crate::{Error, Result};
 use history::{HistoryCheck, HistoryTally, OrderCheck, TallyById};
 use row::{CheckedLeaf, NameTables, RowChecker, RowFindings, encoding_label};
 use small_buckets::{MetaChecker, SmallBuckets};
 use summaries::{LeafSummaries, Summarizer, SummaryVisitor};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Examined, KEY_TABLE, content_and_rows};
 
 mod history;
 pub mod kinds;
@@ -46,7 +50,7 @@ mod small_buckets;
 mod summaries;
 
 /// The maximum size of the key table in bytes, which is enough for 3.6 million keys in one pass.
-pub const KEY_TABLE: usize = 148 << 20;
+pub const MAX_KEY_TABLE_BYTES: usize = 148 << 20;
 
 /// The result of verifying a database at the `semantic` level.
 #[derive(Debug, Clone)]
@@ -62,7 +66,7 @@ pub struct Semantic {
 
 /// The results of the `structure` and `semantic` verification levels.
 #[derive(Debug, Clone)]
-pub struct Examined {
+pub struct DatabaseVerdict {
     /// The result of the `structure` level.
     pub structure: Structure,
     /// The result of the `semantic` level, or `None` if the structure is corrupt.
@@ -79,7 +83,7 @@ pub fn examine<R: ReadAt>(
     manifest: Option<&Manifest>,
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
-) -> Result<Examined> {
+) -> Result<DatabaseVerdict> {
     examine_with(&image, manifest, budget.into(), None, progress)
 }
 
@@ -96,7 +100,7 @@ pub fn examine_with(
     budget: ScanBudget,
     scratch_dir: Option<&Path>,
     progress: &dyn Progress,
-) -> Result<Examined> {
+) -> Result<DatabaseVerdict> {
     let db = match Db::open(image) {
         Ok(db) => db.with_scratch_dir(scratch_dir),
         Err(_) => return Ok(without_semantic(structure(image, progress)?)),
@@ -119,15 +123,15 @@ pub fn examine_with(
 ///
 /// # Errors
 /// Returns [`Error::Source`] if `chunks` yields an error.
-pub fn content_and_rows(
+pub fn examine_stream(
     chunks: &mut dyn Iterator<Item = io::Result<Bytes>>,
-    expected: Option<Expected>,
+    expected: Option<ExpectedChecksum>,
     image: &dyn ReadAt,
     manifest: Option<&Manifest>,
     budget: ScanBudget,
     scratch_dir: Option<&Path>,
     progress: &dyn Progress,
-) -> Result<(Content, Option<Examined>)> {
+) -> Result<(Content, Option<DatabaseVerdict>)> {
     let opened = Db::open(image)
         .and_then(|db| Ok((DatabaseMetadata::read(&db)?, db.with_scratch_dir(scratch_dir))));
     let Ok((
@@ -145,7 +149,7 @@ pub fn content_and_rows(
     let content = file::check_chunks(chunks, expected, &mut summarizer, progress)?;
 
     let examined = summarizer.finish().and_then(|(outline, summaries)| {
-        let examined = check.run(&outline, Some(&summaries), &Hidden).ok()?;
+        let examined = check.run(&outline, Some(&summaries), &NoProgress).ok()?;
         // Stale records on free pages may have filled the table of missing lease IDs, so a result
         // with dangling leases is not reliable.
         let dangling_keys = examined.semantic.as_ref()?.contents.as_ref()?.leases.dangling_keys;
@@ -154,8 +158,8 @@ pub fn content_and_rows(
     Ok((content, examined))
 }
 
-const fn without_semantic(structure: Structure) -> Examined {
-    Examined { structure, semantic: None }
+const fn without_semantic(structure: Structure) -> DatabaseVerdict {
+    DatabaseVerdict { structure, semantic: None }
 }
 
 /// The small parts of a database, which are read before the records of the `key` bucket.
@@ -221,10 +225,11 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         tree_db: &Db<impl ReadAt>,
         summaries: Option<&LeafSummaries>,
         progress: &dyn Progress,
-    ) -> Result<Examined> {
+    ) -> Result<DatabaseVerdict> {
         let compact_revision = self.meta_checker.compact_revision();
         let finished_compact_revision = self.meta_checker.finished_compact_revision();
-        let marks = Marks { at: self.extent.revision.0, marked: compact_revision };
+        let marks =
+            MarkLimits { newest_as_of: self.extent.revision.0, mark_up_to: compact_revision };
         let analyzer = HistoryCheck { compact_revision, finished_compact_revision };
         let keys = KeyTracker::new(analyzer, marks, self.budget.table, self.db.scratch_dir());
         let mut scan = ScanState {
@@ -256,7 +261,7 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
                 progress.go_on().map_err(|source| Error::Read { offset, source })?;
                 scan.add_leaves(leaves)
             };
-            walk(tree_db, &self.metadata.key_bucket, self.budget, &visitor, consume_leaves)?;
+            walk_leaves(tree_db, &self.metadata.key_bucket, self.budget, &visitor, consume_leaves)?;
         }
 
         self.findings.extend(self.meta_checker.check(self.db, &self.metadata.buckets)?);
@@ -275,7 +280,7 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         };
 
         let semantic = Semantic { contents, findings: self.findings, sum };
-        Ok(Examined { structure, semantic: Some(semantic) })
+        Ok(DatabaseVerdict { structure, semantic: Some(semantic) })
     }
 
     fn row_checker(&self, is_first_pass: bool) -> RowChecker<'_> {
@@ -460,7 +465,7 @@ fn list_encryption_keys(encrypted: &TallyById, names: &[String]) -> Vec<Encrypti
             })
         })
         .collect();
-    keys = without_chance(keys);
+    keys = merge_spurious_key_names(keys);
 
     if encrypted.other.keys > 0 {
         keys.push(EncryptionKey {

@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use crate::format::bolt::Db;
 use crate::format::fields::{Fields, Value};
-use crate::format::mvcc::{Combine, Sum};
+use crate::format::mvcc::{CrcCombiner, RunningCrc};
 use crate::format::{buckets, facts};
 use crate::scan::hash;
 use crate::{Error, Result};
@@ -57,7 +57,7 @@ pub fn status<R: ReadAt>(db: &Db<R>) -> Result<Status> {
 /// # Errors
 /// See [`status`].
 pub fn status_with<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
-    let combine = Combine::new();
+    let combine = CrcCombiner::new();
     let mut status = Status {
         hash: 0,
         revision: Revision(0),
@@ -67,7 +67,7 @@ pub fn status_with<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
         storage_version: facts::facts(db)?.storage_version,
     };
 
-    let mut sum = Sum::default();
+    let mut sum = RunningCrc::default();
     for bucket in db.buckets()? {
         sum.feed(&bucket.name);
         if bucket.name == buckets::KEY {
@@ -156,7 +156,7 @@ impl Records {
                     Some((3, Value::Bytes(role))) => Some(String::from_utf8_lossy(role).into()),
                     _ => None,
                 };
-                self.users.insert(name(), Fields::of(value).filter_map(parse_role).collect());
+                self.users.insert(name(), Fields::new(value).filter_map(parse_role).collect());
             }
             buckets::AUTH_ROLES => {
                 self.roles.insert(name());

@@ -15,9 +15,9 @@ use etcdr_schemas::{Progress, ReadAt};
 
 use super::error_to_finding;
 use crate::Result;
-use crate::format::bolt::db::Window;
+use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page_reader::{
-    LeafVisitor, NoVisitor, PageReader, RequestSizes, ScanBudget, Take,
+    ConsumeLeaves, LeafVisitor, NoopVisitor, PageReader, RequestSizes, ScanBudget,
 };
 use crate::format::bolt::{Bucket, Db, MAX_BUCKETS, Problem, Root, inline_node};
 use crate::format::buckets;
@@ -33,7 +33,7 @@ mod page;
 mod strays;
 
 pub use outline::Outline;
-pub(crate) use strays::{StrayPages, strays};
+pub(crate) use strays::{StrayPages, scan_stray_pages};
 
 /// Checks the page structure of a database. An empty result means that the structure is intact.
 ///
@@ -52,7 +52,7 @@ pub fn check_on<R: ReadAt>(
     workers: usize,
     progress: &dyn Progress,
 ) -> Result<Vec<Finding>> {
-    check_with_visitor(db, workers, progress, &NoVisitor, &mut |_| Ok(ControlFlow::Continue(())))
+    check_with_visitor(db, workers, progress, &NoopVisitor, &mut |_| Ok(ControlFlow::Continue(())))
 }
 
 /// Like [`check`], but stays within `budget` and also passes each leaf of the `key` bucket to
@@ -68,7 +68,7 @@ pub(crate) fn check_with_visitor<R: ReadAt, L: LeafVisitor>(
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
     visitor: &L,
-    consume_leaves: &mut Take<'_, L::Out>,
+    consume_leaves: &mut ConsumeLeaves<'_, L::Out>,
 ) -> Result<Vec<Finding>> {
     let result =
         check_with_observer(db, budget, progress, visitor, consume_leaves, &mut NoObserver)?;
@@ -98,7 +98,7 @@ pub(crate) fn check_with_observer<R: ReadAt, L: LeafVisitor>(
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
     visitor: &L,
-    consume_leaves: &mut Take<'_, L::Out>,
+    consume_leaves: &mut ConsumeLeaves<'_, L::Out>,
     observer: &mut dyn PageObserver,
 ) -> Result<StructureCheck> {
     progress.begin("structure", Some(db.size()));
@@ -124,7 +124,7 @@ struct StructureChecker<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
     request_sizes: RequestSizes,
     visitor: &'a L,
-    consume_leaves: &'a mut Take<'b, L::Out>,
+    consume_leaves: &'a mut ConsumeLeaves<'b, L::Out>,
     observer: &'a mut dyn PageObserver,
     used_pages: PageBitmap,
     findings: FindingCollector,
@@ -136,7 +136,7 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     fn new(
         reader: PageReader<'a, R>,
         visitor: &'a L,
-        consume_leaves: &'a mut Take<'b, L::Out>,
+        consume_leaves: &'a mut ConsumeLeaves<'b, L::Out>,
         observer: &'a mut dyn PageObserver,
     ) -> Self {
         let used_pages = PageBitmap::new(reader.db.meta().high_water_mark);
@@ -160,7 +160,7 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
         let db = self.reader.db;
         self.check_meta_pages();
 
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         let free_pages =
             strays::read_freelist(db, &mut window, &mut self.used_pages, &mut self.findings)?;
 
@@ -181,7 +181,9 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
 
     fn check_meta_pages(&mut self) {
         let metas = self.reader.db.metas();
-        for (page, (is_valid, has_header)) in (0..).zip(metas.valid.into_iter().zip(metas.headed)) {
+        for (page, (is_valid, has_header)) in
+            (0..).zip(metas.valid.into_iter().zip(metas.has_valid_header))
+        {
             if !is_valid {
                 self.findings.add_page_problem(page, Problem::OneMeta);
             } else if !has_header {
@@ -218,17 +220,18 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
             Ok(node) => {
                 let defects = check_leaf(&node, tree, None, None);
                 // An inline page must end exactly where its last value ends.
-                let has_gap =
-                    defects.cutoff.is_none() && defects.problems.is_empty() && !node.is_exact();
+                let has_gap = defects.cutoff.is_none()
+                    && defects.problems.is_empty()
+                    && !node.has_no_trailing_bytes();
                 let gap = has_gap.then_some(Problem::Gap);
                 self.findings.add_cutoff(page, tree, defects.cutoff.as_ref(), LostKeyRange::ALL);
                 self.findings.add_tree_problems(page, tree, &defects.problems);
                 self.findings.add_tree_problems(page, tree, gap.as_slice());
 
                 let output = if tree.is_key_bucket() {
-                    Some(self.visitor.leaf(&mut L::ThreadCache::default(), page, &node))
+                    Some(self.visitor.visit_leaf(&mut L::ThreadCache::default(), page, &node))
                 } else {
-                    self.visitor.other(&node)
+                    self.visitor.visit_other_leaf(&node)
                 };
                 if let Some((output, _)) = output {
                     self.flush_leaves(&mut vec![(page, output)])?;
@@ -265,14 +268,15 @@ impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
 
         while start < pages.len() {
             let remaining = pages.get(start..).unwrap_or_default();
-            let requested = remaining.get(..self.request_sizes.pages(depth)).unwrap_or(remaining);
+            let requested =
+                remaining.get(..self.request_sizes.pages_at_depth(depth)).unwrap_or(remaining);
             let visitor = self.visitor;
             let results = self.reader.read(requested, &|cache, index, node| {
                 let (result, heap_bytes) =
                     check_page(visitor, cache, batch, start + index, depth, node);
                 ((node.size(), result), heap_bytes)
             })?;
-            self.request_sizes.learn(self.reader.budget, depth, &results);
+            self.request_sizes.adjust(self.reader.budget, depth, &results);
 
             let mut leaves = Vec::new();
             for (index, read_result) in (start..).zip(results.values) {

@@ -73,7 +73,7 @@ impl V2Writes {
 /// field 3. A v3 request never has both fields.
 fn is_v2_write(request: &[u8]) -> bool {
     let field = |wanted: u64| {
-        let mut fields = Fields::of(request).map_while(|field| field);
+        let mut fields = Fields::new(request).map_while(|field| field);
         fields.find(|(number, _)| *number == wanted)?.1.bytes()
     };
     matches!(field(2), Some(b"PUT" | b"POST"))

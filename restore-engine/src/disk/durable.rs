@@ -18,7 +18,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use etcdr_schemas::Progress;
-use etcdr_schemas::diagnose::carry;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 use rustix::fs::{AtFlags, CWD, OFlags, RenameFlags, XattrFlags, linkat, renameat_with};
 use rustix::io::Errno;
 
@@ -135,7 +135,7 @@ impl Disk {
     /// Atomically creates or replaces a small file. The data is written to a temporary file and
     /// synced before the rename, so a crash leaves either the old or the new contents.
     pub(crate) fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        self.replace_via(&sibling(path, ".", ".etcdr-partial"), path, bytes)
+        self.replace_via(&sibling_path(path, ".", ".etcdr-partial"), path, bytes)
     }
 
     /// Like [`Disk::replace`], but writes to `temp_path`, a sibling of `path` that must not be in
@@ -189,7 +189,7 @@ impl Disk {
     ///
     /// Returns the names of the attributes that the system did not allow to be set. A file is
     /// synced here, whereas a directory is synced later, together with its entries.
-    pub(crate) fn give(&self, path: &Path, wanted: &Attributes) -> Result<Vec<String>> {
+    pub(crate) fn apply_attributes(&self, path: &Path, wanted: &Attributes) -> Result<Vec<String>> {
         let current = Attributes::read(path)?;
         if current == *wanted {
             return Ok(Vec::new());
@@ -339,11 +339,11 @@ impl NewFile {
     }
 
     /// Starts syncing written data on a background thread, so that the final sync is fast.
-    pub(crate) fn write_behind(&mut self) -> Result<()> {
+    pub(crate) fn start_write_behind(&mut self) -> Result<()> {
         self.start_write_behind_at(&self.path.clone())
     }
 
-    /// Like [`NewFile::write_behind`], but opens the file through `path`.
+    /// Like [`NewFile::start_write_behind`], but opens the file through `path`.
     pub(crate) fn start_write_behind_at(&mut self, path: &Path) -> Result<()> {
         // Reopen the file instead of cloning the handle. Linux reports a write-back error once per
         // open file description, so a clone would consume the error that the final sync must see.
@@ -373,7 +373,7 @@ impl NewFile {
 /// Together with [`Seek`], supports the database writer, which writes the two meta pages last.
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Self::write(self, bytes).map_err(carry)?;
+        Self::write(self, bytes).map_err(wrap_in_io_error)?;
         Ok(bytes.len())
     }
 
@@ -454,7 +454,7 @@ pub(crate) fn parent(path: &Path) -> &Path {
 }
 
 /// Returns `path` with `prefix` and `suffix` added to its last component.
-pub(crate) fn sibling(path: &Path, prefix: &str, suffix: &str) -> PathBuf {
+pub(crate) fn sibling_path(path: &Path, prefix: &str, suffix: &str) -> PathBuf {
     let mut name = std::ffi::OsString::from(prefix);
     name.push(path.file_name().unwrap_or_default());
     name.push(suffix);
@@ -463,10 +463,10 @@ pub(crate) fn sibling(path: &Path, prefix: &str, suffix: &str) -> PathBuf {
 
 /// The marker in the name of a staging directory. An unlocked directory with this marker was left
 /// by a killed restore.
-pub(crate) const STAGE: &str = ".etcdr-partial-";
+pub(crate) const STAGING_MARKER: &str = ".etcdr-partial-";
 
 /// The marker in the name of a file or directory that a restore moved aside.
-pub(crate) const MOVED: &str = ".etcdr-moved-";
+pub(crate) const MOVED_ASIDE_MARKER: &str = ".etcdr-moved-";
 
 /// The maximum number of names to try for data that is moved aside within the same second.
 const MAX_ASIDE_NAMES: u32 = 100;
@@ -475,18 +475,19 @@ const MAX_ASIDE_NAMES: u32 = 100;
 ///
 /// If every candidate exists, returns the first one. The rename then fails, because it never
 /// overwrites.
-pub(crate) fn aside_name(path: &Path, stamp: &str) -> PathBuf {
-    find_unused_aside_path(stamp, |suffix| sibling(path, "", suffix))
+pub(crate) fn unused_aside_path(path: &Path, stamp: &str) -> PathBuf {
+    find_unused_aside_path(stamp, |suffix| sibling_path(path, "", suffix))
 }
 
 /// Returns an unused path inside `dir`, to which the entries of `dir` can be moved aside.
-pub(crate) fn aside_name_in(dir: &Path, stamp: &str) -> PathBuf {
+pub(crate) fn unused_aside_path_in(dir: &Path, stamp: &str) -> PathBuf {
     find_unused_aside_path(stamp, |suffix| dir.join(suffix))
 }
 
 fn find_unused_aside_path(stamp: &str, path_with_suffix: impl Fn(&str) -> PathBuf) -> PathBuf {
-    let first = path_with_suffix(&format!("{MOVED}{stamp}"));
-    let others = (2..=MAX_ASIDE_NAMES).map(|n| path_with_suffix(&format!("{MOVED}{stamp}-{n}")));
+    let first = path_with_suffix(&format!("{MOVED_ASIDE_MARKER}{stamp}"));
+    let others = (2..=MAX_ASIDE_NAMES)
+        .map(|n| path_with_suffix(&format!("{MOVED_ASIDE_MARKER}{stamp}-{n}")));
     let mut candidates = std::iter::once(first.clone()).chain(others);
     candidates.find(|path| path.symlink_metadata().is_err()).unwrap_or(first)
 }
@@ -533,7 +534,12 @@ impl Disk {
 
     /// Hard-links `from` to `to`, which must not exist, and opens the result. Copies the file if it
     /// cannot be linked, for example because it is on another file system.
-    pub(crate) fn take(&self, from: &Path, to: &Path, progress: &dyn Progress) -> Result<NewFile> {
+    pub(crate) fn link_or_copy(
+        &self,
+        from: &Path,
+        to: &Path,
+        progress: &dyn Progress,
+    ) -> Result<NewFile> {
         match self.link_path(from, to) {
             Ok(()) => {}
             Err(error) if error.kind() == CrossesDevices || is_denied_or_unsupported(&error) => {
@@ -575,13 +581,13 @@ mod tests {
         let path = dir.path().join("m");
         let names: Vec<_> = (0..3)
             .map(|_| {
-                let name = aside_name(&path, "now");
+                let name = unused_aside_path(&path, "now");
                 std::fs::create_dir(&name).unwrap();
                 name.file_name().unwrap().to_owned()
             })
             .collect();
         assert_eq!(names, ["m.etcdr-moved-now", "m.etcdr-moved-now-2", "m.etcdr-moved-now-3"]);
-        assert_eq!(aside_name_in(dir.path(), "now"), dir.path().join(".etcdr-moved-now"));
+        assert_eq!(unused_aside_path_in(dir.path(), "now"), dir.path().join(".etcdr-moved-now"));
     }
 
     /// Linux reports a write-back error only once, so the background thread must pass it on.

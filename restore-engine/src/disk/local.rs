@@ -63,7 +63,7 @@ impl ReadAt for LocalFile {
 const MAX_XATTR_BYTES: usize = 64 << 10;
 
 /// The extended attribute that stores a file's SELinux label.
-pub(crate) const SELINUX: &str = "security.selinux";
+pub(crate) const SELINUX_XATTR: &str = "security.selinux";
 
 /// The extended attribute that stores a file's POSIX access control list (ACL).
 const ACL_XATTR: &str = "system.posix_acl_access";
@@ -92,7 +92,7 @@ pub(crate) struct Owner {
 
 impl Owner {
     /// Returns the effective user and group of this process, which own the files that it creates.
-    pub(crate) fn own() -> Self {
+    pub(crate) fn current_process() -> Self {
         Self {
             user: rustix::process::geteuid().as_raw(),
             group: rustix::process::getegid().as_raw(),
@@ -133,21 +133,21 @@ impl Attributes {
 
     /// Keeps the attributes that a new file inherits from the file that it replaces. Other extended
     /// attributes are dropped, because they may describe the old contents.
-    pub(crate) fn of_file(mut self) -> Self {
-        self.extended.retain(|(name, _)| name == SELINUX || name == ACL_XATTR);
+    pub(crate) fn for_replacement_file(mut self) -> Self {
+        self.extended.retain(|(name, _)| name == SELINUX_XATTR || name == ACL_XATTR);
         self
     }
 
     /// Keeps the attributes that a new file or directory inherits from its parent, and sets `mode`.
-    pub(crate) fn of_child(mut self, mode: u32) -> Self {
-        self.extended.retain(|(name, _)| name == SELINUX);
+    pub(crate) fn for_child(mut self, mode: u32) -> Self {
+        self.extended.retain(|(name, _)| name == SELINUX_XATTR);
         Self { mode, ..self }
     }
 }
 
 /// Returns `true` if `path` has an SELinux label.
-pub(crate) fn has_label(path: &Path) -> bool {
-    read_xattr(path, OsStr::new(SELINUX)).is_ok_and(|label| label.is_some())
+pub(crate) fn has_selinux_label(path: &Path) -> bool {
+    read_xattr(path, OsStr::new(SELINUX_XATTR)).is_ok_and(|label| label.is_some())
 }
 
 /// Returns the names of the extended attributes of `path`, without following a symbolic link.
@@ -216,11 +216,11 @@ impl Lock {
     /// Locks a file or directory. Returns `None` if another process holds the lock.
     pub(crate) fn try_exclusive(path: &Path) -> Result<Option<Self>> {
         let file = File::open(path).map_err(|source| Error::io("lock", path, source))?;
-        Self::of(file, path)
+        Self::try_from_file(file, path)
     }
 
     /// Locks an open file. Returns `None` if another process holds the lock.
-    pub(crate) fn of(file: File, path: &Path) -> Result<Option<Self>> {
+    pub(crate) fn try_from_file(file: File, path: &Path) -> Result<Option<Self>> {
         let to_error = |source| Error::io("lock", path, source);
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Self { _file: file })),
@@ -267,19 +267,19 @@ fn is_etcd_data_file(path: &Path) -> bool {
 /// those of other containers and users. /proc covers only the processes that this process may
 /// inspect, but also shows files that were opened earlier.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct FileOpenMonitor {
     /// The inotify instance. `None` if the system cannot provide another one.
     events: Option<OwnedFd>,
     /// The etcd data files that existed when monitoring started.
     files: BTreeSet<FileId>,
 }
 
-impl Watch {
+impl FileOpenMonitor {
     /// Starts monitoring `dirs`, skipping those that do not exist.
     ///
     /// # Errors
     /// Fails if a directory cannot be read.
-    pub(crate) fn on(dirs: &[PathBuf]) -> Result<Self> {
+    pub(crate) fn start(dirs: &[PathBuf]) -> Result<Self> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
         let mut files = BTreeSet::new();
 
@@ -304,7 +304,7 @@ impl Watch {
 
     /// Returns `true` if an etcd data file was opened after monitoring started, or is open in
     /// another process.
-    pub(crate) fn saw_an_opener(&self) -> bool {
+    pub(crate) fn has_detected_open(&self) -> bool {
         self.has_open_event() || self.is_open_elsewhere()
     }
 
@@ -367,10 +367,11 @@ mod tests {
         for (name, is_detected) in
             [("db", true), ("0.wal", true), ("1.snap", true), ("other", false)]
         {
-            let watch = Watch::on(&[dir.path().to_owned(), path_to("absent")]).unwrap();
-            assert!(!watch.saw_an_opener(), "{name}");
+            let watch =
+                FileOpenMonitor::start(&[dir.path().to_owned(), path_to("absent")]).unwrap();
+            assert!(!watch.has_detected_open(), "{name}");
             drop(File::open(path_to(name)).unwrap());
-            assert_eq!(watch.saw_an_opener(), is_detected, "{name}");
+            assert_eq!(watch.has_detected_open(), is_detected, "{name}");
         }
     }
 
@@ -386,12 +387,12 @@ mod tests {
         let mut sleep = std::process::Command::new("sleep");
         let mut child = sleep.arg("60").stdin(open_file).spawn().unwrap();
 
-        let watch = Watch::on(std::slice::from_ref(&old)).unwrap();
+        let watch = FileOpenMonitor::start(std::slice::from_ref(&old)).unwrap();
         fs::rename(&old, &new).unwrap();
-        assert!(watch.saw_an_opener());
+        assert!(watch.has_detected_open());
 
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(!watch.saw_an_opener());
+        assert!(!watch.has_detected_open());
     }
 }

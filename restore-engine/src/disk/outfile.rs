@@ -4,9 +4,9 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use etcdr_schemas::diagnose::carry;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 
-use crate::disk::durable::{Disk, NewFile, parent, sibling};
+use crate::disk::durable::{Disk, NewFile, parent, sibling_path};
 use crate::error::{Error, Result};
 
 /// Writes and syncs a small new file with the given mode. Never overwrites an existing file.
@@ -36,7 +36,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
 
     let process_id = std::process::id();
     let sequence = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
-    let temp_path = sibling(path, ".", &format!(".{process_id}-{sequence}.etcdr-partial"));
+    let temp_path = sibling_path(path, ".", &format!(".{process_id}-{sequence}.etcdr-partial"));
 
     let result = disk.replace_via(&temp_path, path, bytes);
     if result.is_err() {
@@ -78,7 +78,7 @@ impl OutFile {
         }
 
         remove_stale_partial_files(path);
-        if let Some(unnamed) = Self::unseen(path)? {
+        if let Some(unnamed) = Self::create_unnamed(path)? {
             return Ok(unnamed);
         }
 
@@ -101,7 +101,7 @@ impl OutFile {
     ///
     /// # Errors
     /// Returns [`Error::Local`] if the file cannot be created.
-    pub fn unseen(path: &Path) -> Result<Option<Self>> {
+    pub fn create_unnamed(path: &Path) -> Result<Option<Self>> {
         let disk = Disk::default();
         let Some(file) = disk.create_unnamed(path)? else { return Ok(None) };
         Ok(Some(Self {
@@ -116,7 +116,7 @@ impl OutFile {
 
     /// Returns a path at which the uncommitted file can be opened while this `OutFile` exists.
     #[must_use]
-    pub fn now_at(&self) -> PathBuf {
+    pub fn current_path(&self) -> PathBuf {
         self.temp_path.clone().unwrap_or_else(|| self.file.proc_fd_path())
     }
 
@@ -158,7 +158,7 @@ impl OutFile {
     /// # Errors
     /// Returns [`Error::Local`] if the file cannot be opened for syncing.
     pub fn with_write_behind(mut self) -> Result<Self> {
-        self.file.start_write_behind_at(&self.now_at())?;
+        self.file.start_write_behind_at(&self.current_path())?;
         Ok(self)
     }
 
@@ -228,7 +228,7 @@ fn remove_stale_partial_files(path: &Path) {
 
 impl Write for OutFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes).map_err(carry)?;
+        self.file.write(bytes).map_err(wrap_in_io_error)?;
         Ok(bytes.len())
     }
 

@@ -21,7 +21,7 @@ impl Pipe {
     /// Creates a pipe to `file`, and a closure to run on the writing thread.
     ///
     /// The closure returns when the pipe is dropped. Flush the pipe before dropping it.
-    pub(crate) fn to<W: Write + Seek>(mut file: W) -> (Self, impl FnOnce() -> io::Result<W>) {
+    pub(crate) fn new<W: Write + Seek>(mut file: W) -> (Self, impl FnOnce() -> io::Result<W>) {
         let (full_buffers, write_queue) = sync_channel::<(u64, Vec<u8>)>(2);
         let (recycle_queue, empty_buffers) = sync_channel(4);
 

@@ -25,14 +25,14 @@ const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// An append-only temporary file that is created on first use.
 #[derive(Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct ScratchFile {
     dir: Option<PathBuf>,
     file: OnceLock<Option<File>>,
     size: AtomicU64,
     max_bytes: u64,
 }
 
-impl Scratch {
+impl ScratchFile {
     /// Prepares a scratch file in `dir`. Without a directory, every append returns `None`.
     pub(crate) fn new(dir: Option<&Path>) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl Scratch {
     }
 
     /// Returns the error for a failed read of the scratch file.
-    pub(crate) fn unreadable(&self, source: io::Error) -> Error {
+    pub(crate) fn read_error(&self, source: io::Error) -> Error {
         let dir = self.dir.as_deref().unwrap_or(Path::new(""));
         Error::io("read a temporary file in", dir, source)
     }
@@ -82,7 +82,7 @@ impl Scratch {
     }
 }
 
-impl ReadAt for Scratch {
+impl ReadAt for ScratchFile {
     fn size(&self) -> u64 {
         self.size.load(Relaxed)
     }
@@ -96,21 +96,21 @@ impl ReadAt for Scratch {
 pub(crate) mod tests {
     use super::*;
 
-    impl Scratch {
-        pub(crate) fn with_room(dir: &Path, max_bytes: u64) -> Self {
+    impl ScratchFile {
+        pub(crate) fn with_max_bytes(dir: &Path, max_bytes: u64) -> Self {
             Self { max_bytes, ..Self::new(Some(dir)) }
         }
     }
 
     /// Creates a temporary directory on a real disk, because the default one may be in memory.
-    pub(crate) fn on_disk() -> tempfile::TempDir {
+    pub(crate) fn disk_backed_tempdir() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }
 
     #[test]
     fn appended_bytes_are_read_back_from_an_unnamed_file() {
-        let dir = on_disk();
-        let mut scratch = Scratch::new(Some(dir.path()));
+        let dir = disk_backed_tempdir();
+        let mut scratch = ScratchFile::new(Some(dir.path()));
         assert_eq!([b"one", b"two"].map(|bytes| scratch.append(bytes)), [Some(0), Some(3)]);
         let mut buffer = [0; 4];
         scratch.read_exact_at(&mut buffer, 2).unwrap();
@@ -124,7 +124,7 @@ pub(crate) mod tests {
     #[test]
     fn scratch_is_unavailable_without_a_disk_backed_directory() {
         for dir in [None, Some("/no/such/directory"), Some("/proc"), Some("/dev/shm")] {
-            let scratch = Scratch::new(dir.map(Path::new));
+            let scratch = ScratchFile::new(dir.map(Path::new));
             assert!(!scratch.is_available() && scratch.append(b"x").is_none(), "{dir:?}");
         }
     }

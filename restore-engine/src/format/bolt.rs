@@ -19,7 +19,7 @@ mod problem;
 pub mod writer;
 
 pub use db::{Bucket, Db, Root, Visit};
-pub(crate) use db::{MAX_BUCKETS, bucket_of, inline_node};
+pub(crate) use db::{MAX_BUCKETS, inline_node, parse_bucket};
 pub use meta::Meta;
 pub use page_reader::ScanBudget;
 pub use problem::Problem;

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::buckets::meta;
 use crate::format::bolt::page::Node;
-use crate::format::bolt::{Bucket, Db, Problem, Root, bucket_of, inline_node};
+use crate::format::bolt::{Bucket, Db, Problem, Root, inline_node, parse_bucket};
 use crate::format::mvcc::RowKey;
 use crate::format::{buckets, membership};
 use crate::{Error, Result};
@@ -128,8 +128,10 @@ pub(crate) fn facts_and_key_bucket<R: ReadAt>(db: &Db<R>) -> Result<(ImageFacts,
     }
 
     let membership = read_membership(db, &all_buckets);
-    let key_bucket =
-        all_buckets.into_iter().find(|bucket| bucket.name == buckets::KEY).ok_or_else(no_key)?;
+    let key_bucket = all_buckets
+        .into_iter()
+        .find(|bucket| bucket.name == buckets::KEY)
+        .ok_or_else(missing_key_bucket_error)?;
     let last_revision = match db.last(&key_bucket)? {
         Some((last_key, _)) => {
             Some(RowKey::parse(&last_key).ok_or_else(invalid_last_key_error)?.main)
@@ -166,7 +168,7 @@ fn read_membership<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Membership 
 }
 
 /// Returns the error for a database without a `key` bucket.
-pub(crate) fn no_key() -> Error {
+pub(crate) fn missing_key_bucket_error() -> Error {
     Error::NotEtcd { reason: "the `key` bucket is missing".into() }
 }
 
@@ -221,7 +223,7 @@ impl BucketRoots {
                 continue;
             }
 
-            let bucket = bucket_of(page, index, row).map_err(to_error)?;
+            let bucket = parse_bucket(page, index, row).map_err(to_error)?;
             match row.key {
                 buckets::KEY => self.key = Some(read_key_root(&bucket).map_err(to_error)?),
                 buckets::META => self.meta = Some(read_meta_root(&bucket)?),

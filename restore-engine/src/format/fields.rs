@@ -48,7 +48,7 @@ pub(crate) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    pub(crate) const fn of(message: &'a [u8]) -> Self {
+    pub(crate) const fn new(message: &'a [u8]) -> Self {
         Self { remaining: message }
     }
 
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn fields_are_returned_in_order_and_end_at_malformed_data() {
         let message = b"\x0a\x02/a\x10\x96\x01\x1d\0\0\0\0\x21\0\0\0\0\0\0\0\0";
-        let fields: Option<Vec<_>> = Fields::of(message).collect();
+        let fields: Option<Vec<_>> = Fields::new(message).collect();
         let expected = [
             (1, Value::Bytes(b"/a")),
             (2, Value::Varint(150)),
@@ -142,7 +142,7 @@ mod tests {
         for malformed in
             [&b"\x0a\x05/a"[..], b"\x10", b"\x03", b"\x00\x01", b"\x1d\0\0", &[0xff; 11]]
         {
-            let fields: Vec<_> = Fields::of(malformed).collect();
+            let fields: Vec<_> = Fields::new(malformed).collect();
             assert_eq!(fields.last(), Some(&None), "{malformed:02x?}");
         }
         assert_eq!(Value::Varint(u64::MAX).signed(), Some(-1));
@@ -151,7 +151,7 @@ mod tests {
     proptest! {
         #[test]
         fn iteration_ends_on_arbitrary_bytes(bytes: Vec<u8>) {
-            prop_assert!(Fields::of(&bytes).count() <= bytes.len());
+            prop_assert!(Fields::new(&bytes).count() <= bytes.len());
         }
     }
 }

@@ -69,7 +69,7 @@ impl PeerUrl {
     /// Returns the matching value for `--listen-peer-urls`. etcd binds only to IP addresses, so a
     /// host name is replaced with the wildcard address on the same port.
     #[must_use]
-    pub fn listen(&self) -> String {
+    pub fn listen_url(&self) -> String {
         let Some((scheme, rest)) = self.0.split_once("://") else { return self.0.clone() };
         let Some((host, port)) = rest.rsplit_once(':') else { return self.0.clone() };
         let is_bindable = host.starts_with('[')
@@ -565,7 +565,7 @@ mod tests {
 
     #[test]
     fn listen_url_replaces_a_host_name_with_the_wildcard_address() {
-        let listen = |url: &str| PeerUrl::parse(url).unwrap().listen();
+        let listen = |url: &str| PeerUrl::parse(url).unwrap().listen_url();
         assert_eq!(listen("https://etcd-0.etcd:2380"), "https://0.0.0.0:2380");
         assert_eq!(listen("HTTP://10.0.0.1:2380"), "http://10.0.0.1:2380");
         assert_eq!(listen("http://[::1]:80"), "http://[::1]:80");

@@ -76,7 +76,7 @@ impl RowKey {
 #[must_use]
 pub fn key_of(message: &[u8]) -> Option<&[u8]> {
     let mut key: &[u8] = &[];
-    for field in Fields::of(message) {
+    for field in Fields::new(message) {
         if let (1, Value::Bytes(bytes)) = field? {
             key = bytes;
         }
@@ -110,7 +110,7 @@ impl<'a> KeyValue<'a> {
     #[must_use]
     pub fn parse(message: &'a [u8]) -> Option<Self> {
         let mut parsed = Self::default();
-        for field in Fields::of(message) {
+        for field in Fields::new(message) {
             let (number, value) = field?;
             match number {
                 1 => parsed.key = value.bytes()?,
@@ -127,7 +127,7 @@ impl<'a> KeyValue<'a> {
 
     /// Returns `true` if only the key is set, as in the record of a deletion.
     #[must_use]
-    pub fn is_bare(&self) -> bool {
+    pub fn has_only_key(&self) -> bool {
         *self == Self { key: self.key, ..Self::default() }
     }
 }
@@ -142,7 +142,7 @@ const LEASE_FIELD: u64 = 6;
 pub(crate) fn without_lease(message: &[u8]) -> Option<Cow<'_, [u8]>> {
     // Allocated only once a lease field is found.
     let mut stripped: Option<Vec<u8>> = None;
-    let mut fields = Fields::of(message);
+    let mut fields = Fields::new(message);
     loop {
         let field_start = fields.remaining();
         let Some(field) = fields.next() else { break };
@@ -175,12 +175,12 @@ const LOOKUP_TABLE_LEN: usize = 8192;
 
 /// A running CRC-32C, together with the number of bytes that it covers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct RunningCrc {
     crc: u32,
     len: u64,
 }
 
-impl Sum {
+impl RunningCrc {
     /// Adds `bytes` to the checksum.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, bytes);
@@ -207,22 +207,22 @@ impl Sum {
     }
 }
 
-impl From<Sum> for RowSum {
-    fn from(sum: Sum) -> Self {
+impl From<RunningCrc> for RowSum {
+    fn from(sum: RunningCrc) -> Self {
         Self { crc32c: sum.crc, bytes: sum.len }
     }
 }
 
 /// Precomputed tables for combining the checksums of adjacent byte ranges.
 #[derive(Debug)]
-pub(crate) struct Combine {
+pub(crate) struct CrcCombiner {
     /// x^(8n) for each n below [`LOOKUP_TABLE_LEN`].
     small_powers: Vec<u32>,
     /// x^(8 * 2^n) for each n below 64.
     powers: [u32; 64],
 }
 
-impl Combine {
+impl CrcCombiner {
     pub(crate) fn new() -> Self {
         // Compute x^8 by squaring x three times.
         let byte_power = (0..3).fold(ONE >> 1, |power, _| multiply(power, power));
@@ -239,9 +239,9 @@ impl Combine {
     }
 
     /// Returns the checksum of the bytes of `first` followed by the bytes of `second`.
-    pub(crate) fn join(&self, first: Sum, second: Sum) -> Sum {
+    pub(crate) fn join(&self, first: RunningCrc, second: RunningCrc) -> RunningCrc {
         let crc = multiply(self.power(second.len), first.crc) ^ second.crc;
-        Sum { crc, len: first.len.saturating_add(second.len) }
+        RunningCrc { crc, len: first.len.saturating_add(second.len) }
     }
 
     /// Returns x^(8 * `len`), the factor that advances a CRC by `len` zero bytes.
@@ -330,7 +330,7 @@ mod tests {
             lease: 0,
         };
         assert_eq!(parsed, expected);
-        assert!(!parsed.is_bare() && KeyValue::parse(b"\x0a\x02/b").unwrap().is_bare());
+        assert!(!parsed.has_only_key() && KeyValue::parse(b"\x0a\x02/b").unwrap().has_only_key());
         assert_eq!(KeyValue::parse(b""), Some(KeyValue::default()));
         for malformed in [&b"\x0a\x05/b"[..], b"\x08\x01", b"\x12\x01x", &[0xff; 11]] {
             assert_eq!(KeyValue::parse(malformed), None, "{malformed:02x?}");
@@ -388,15 +388,15 @@ mod tests {
         }
     }
 
-    fn sum(bytes: &[u8]) -> Sum {
-        let mut sum = Sum::default();
+    fn sum(bytes: &[u8]) -> RunningCrc {
+        let mut sum = RunningCrc::default();
         sum.feed(bytes);
         sum
     }
 
     #[test]
     fn checksums_are_combined_at_all_lengths() {
-        let combine = Combine::new();
+        let combine = CrcCombiner::new();
         for len in [0, 1, 2, 8191, 8192, 8193, 1 << 20, (1 << 22) + 12345] {
             let a = b"revision".as_slice();
             let b = vec![0xa5; len];
@@ -409,9 +409,9 @@ mod tests {
     proptest! {
         #[test]
         fn combined_chunks_equal_the_checksum_of_the_whole(chunks: Vec<Vec<u8>>) {
-            let combine = Combine::new();
+            let combine = CrcCombiner::new();
             let join = |total, chunk: &Vec<u8>| combine.join(total, sum(chunk));
-            let total = chunks.iter().fold(Sum::default(), join);
+            let total = chunks.iter().fold(RunningCrc::default(), join);
             prop_assert_eq!(total, sum(&chunks.concat()));
         }
     }

@@ -321,7 +321,7 @@ impl<'a> KeyRange<'a> {
     }
 
     /// Returns the first key after the range, or `None` if the range is open-ended.
-    pub(crate) fn limit(&self) -> Option<Vec<u8>> {
+    pub(crate) fn exclusive_end(&self) -> Option<Vec<u8>> {
         match self.end {
             [] => Some([self.key, &[0]].concat()),
             [0] => None,
@@ -440,11 +440,11 @@ struct Message<'a>(&'a [u8]);
 
 impl<'a> Message<'a> {
     fn parse(bytes: &'a [u8]) -> Option<Self> {
-        Fields::of(bytes).all(|field| field.is_some()).then_some(Self(bytes))
+        Fields::new(bytes).all(|field| field.is_some()).then_some(Self(bytes))
     }
 
     fn fields(self) -> impl Iterator<Item = (u64, Value<'a>)> {
-        Fields::of(self.0).flatten()
+        Fields::new(self.0).flatten()
     }
 
     fn values(self, wanted: u64) -> impl Iterator<Item = Value<'a>> {

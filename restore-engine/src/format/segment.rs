@@ -10,7 +10,11 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{MAX_BLOCK_BYTES, RowSum};
 
 use crate::error::{Error, Result};
-use crate::format::mvcc::{KeyValue, RowKey, Sum};
+use crate::format::mvcc::{KeyValue, RowKey, RunningCrc};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Encoded, Received, blocks_of};
 
 /// The maximum uncompressed size of a normal block. A larger record gets a block of its own.
 /// Earlier versions of etcdr read blocks of up to 16 MiB.
@@ -24,7 +28,7 @@ const MAX_KEY_INDEX_BYTES: usize = 8 << 20;
 
 /// The time at which a revision was received from etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Received {
+pub struct ReceiveTime {
     /// The first revision with this time. The time also applies to later revisions, up to the next
     /// entry.
     pub revision: Revision,
@@ -44,7 +48,7 @@ pub struct Encoder {
     last: Option<RowKey>,
     first_revision: Revision,
     rows: u64,
-    sum: Sum,
+    sum: RunningCrc,
     keys: BTreeMap<Vec<u8>, KeyLocation>,
 }
 
@@ -59,7 +63,7 @@ struct KeyLocation {
 
 /// The encoded body of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Encoded {
+pub struct EncodedSegment {
     /// The uncompressed blocks, in order.
     pub blocks: Vec<Vec<u8>>,
     /// The number of records in the segment.
@@ -132,7 +136,7 @@ impl Encoder {
     /// Finishes the segment, adding the timestamps of its revisions and the JSON lines in
     /// `metadata`.
     #[must_use]
-    pub fn finish(mut self, times: &[Received], metadata: &[u8]) -> Encoded {
+    pub fn finish(mut self, times: &[ReceiveTime], metadata: &[u8]) -> EncodedSegment {
         if !self.current_block.is_empty() {
             self.finished_blocks.push(std::mem::take(&mut self.current_block));
         }
@@ -157,7 +161,7 @@ impl Encoder {
         }
 
         blocks.push(footer);
-        Encoded { blocks, rows: self.rows, sum: self.sum.into() }
+        EncodedSegment { blocks, rows: self.rows, sum: self.sum.into() }
     }
 
     /// Encodes the `K` block, which maps each etcd key to the blocks that contain it.
@@ -204,7 +208,7 @@ impl Encoder {
 }
 
 /// Encodes the `T` block, which records when each revision was received.
-fn encode_times(times: &[Received]) -> Vec<u8> {
+fn encode_times(times: &[ReceiveTime]) -> Vec<u8> {
     let mut out = vec![b'T'];
     let Some(first) = times.first() else { return out };
     write_varint(&mut out, first.millis);
@@ -216,7 +220,7 @@ fn encode_times(times: &[Received]) -> Vec<u8> {
         // If the clock went backward, keep the previous time.
         let millis = time.millis.max(previous.millis);
         write_varint(&mut out, (millis - previous.millis) << 1 | u64::from(time.late));
-        previous = Received { millis, ..*time };
+        previous = ReceiveTime { millis, ..*time };
     }
     out
 }
@@ -229,13 +233,13 @@ pub struct Decoder {
     may_start_mid_revision: bool,
     last: Option<RowKey>,
     rows: u64,
-    sum: Sum,
+    sum: RunningCrc,
 }
 
 impl Decoder {
     /// Creates a decoder for a single block that is read without the blocks before it.
     #[must_use]
-    pub fn of_one_block() -> Self {
+    pub fn for_single_block() -> Self {
         Self { may_start_mid_revision: true, ..Self::default() }
     }
 
@@ -290,7 +294,10 @@ impl Decoder {
 ///
 /// # Errors
 /// Returns [`Error::Stream`] if the index is truncated.
-pub fn blocks_of(index: &[u8], is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Option<BTreeSet<u64>>> {
+pub fn blocks_with_keys(
+    index: &[u8],
+    is_wanted: &dyn Fn(&[u8]) -> bool,
+) -> Result<Option<BTreeSet<u64>>> {
     let Some((b'K', mut rest)) = index.split_first() else { return Ok(None) };
     let truncated_error = || Error::Stream { problem: "the key index is truncated" };
     let mut blocks = BTreeSet::new();
@@ -336,7 +343,7 @@ pub fn deletion(key: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// Returns [`Error::Stream`] if the block is truncated.
-pub fn times(block: &[u8]) -> Result<Vec<Received>> {
+pub fn times(block: &[u8]) -> Result<Vec<ReceiveTime>> {
     let Some((b'T', mut rest)) = block.split_first() else { return Ok(Vec::new()) };
     let truncated_error = || Error::Stream { problem: "the timestamp block is truncated" };
     let mut times = Vec::new();
@@ -352,7 +359,7 @@ pub fn times(block: &[u8]) -> Result<Vec<Received>> {
         let delta_and_late = read_varint(&mut rest).ok_or_else(truncated_error)?;
         millis = millis.checked_add(delta_and_late >> 1).ok_or_else(truncated_error)?;
         let revision = Revision(i64::try_from(main).map_err(|_| truncated_error())?);
-        times.push(Received { revision, millis, late: delta_and_late & 1 == 1 });
+        times.push(ReceiveTime { revision, millis, late: delta_and_late & 1 == 1 });
     }
     Ok(times)
 }
@@ -372,7 +379,7 @@ fn check_next_record(last: Option<RowKey>, row_key: RowKey, message: &[u8]) -> R
 
     match KeyValue::parse(message) {
         None => invalid("a change is not a valid KeyValue message"),
-        Some(row) if row_key.tombstone && !row.is_bare() => {
+        Some(row) if row_key.tombstone && !row.has_only_key() => {
             invalid("a deletion contains fields other than the key")
         }
         Some(row) if !row_key.tombstone && row.mod_revision != row_key.main => {
@@ -437,12 +444,13 @@ mod tests {
         };
         let blocks = encoded(true);
         assert!(blocks == encoded(false));
-        let last = blocks.iter().find_map(|block| blocks_of(block, &|key| key == b"l").unwrap());
+        let last =
+            blocks.iter().find_map(|block| blocks_with_keys(block, &|key| key == b"l").unwrap());
         assert_eq!(last, Some([3].into()));
     }
 
     /// Encodes the sample records from FORMATS.md 2.1, revisions 9 to 12.
-    fn test_vector() -> Encoded {
+    fn test_vector() -> EncodedSegment {
         let mut encoder = Encoder::default();
         let put = |key: &[u8], main: u8| {
             [b"\x0a\x03", key, &[0x10, main, 0x18, main, 0x20, 1, 0x2a, 1, b'q']].concat()
@@ -454,7 +462,7 @@ mod tests {
             let row_key = RowKey { main: Revision(12), sub, tombstone: true };
             encoder.row(row_key, &[b"\x0a\x03".as_slice(), key].concat()).unwrap();
         }
-        let time = |main, after: u64| Received {
+        let time = |main, after: u64| ReceiveTime {
             revision: Revision(main),
             millis: 1_796_000_401_120 + after,
             late: false,
@@ -512,10 +520,10 @@ mod tests {
         }
 
         let blocks = |key: &[u8]| {
-            blocks_of(&encoded.blocks[2], &|candidate| candidate == key).unwrap().unwrap()
+            blocks_with_keys(&encoded.blocks[2], &|candidate| candidate == key).unwrap().unwrap()
         };
         assert_eq!((blocks(b"/d2").len(), blocks(b"/d").len()), (1, 0));
-        assert_eq!(blocks_of(&encoded.blocks[1], &|_| true).unwrap(), None);
+        assert_eq!(blocks_with_keys(&encoded.blocks[1], &|_| true).unwrap(), None);
 
         let decoded_times = times(&encoded.blocks[1]).unwrap();
         assert_eq!(decoded_times.len(), 4);

@@ -18,6 +18,10 @@ use prost::Message;
 use super::membership::NewCluster;
 use crate::error::{Error, Result};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::HEADER;
+
 mod resync;
 pub mod survey;
 
@@ -35,7 +39,7 @@ pub mod survey;
 pub const ENTRY_CONF_CHANGE: i32 = 1;
 
 /// The size in bytes of the length field that precedes each record.
-pub const HEADER: usize = 8;
+pub const LENGTH_FIELD_BYTES: usize = 8;
 
 const PADDING_FLAG: u64 = 1 << 63;
 const PADDING_SHIFT: u32 = 56;
@@ -84,7 +88,7 @@ pub struct FrameLength {
 impl FrameLength {
     /// Decodes a length field. Returns `None` for zero, which marks the end of a segment.
     #[must_use]
-    pub const fn parse(field: [u8; HEADER]) -> Option<Self> {
+    pub const fn parse(field: [u8; LENGTH_FIELD_BYTES]) -> Option<Self> {
         let field = u64::from_le_bytes(field);
         if field == 0 {
             return None;
@@ -96,13 +100,13 @@ impl FrameLength {
 
     /// Returns the frame length for a record of `record` bytes, padded to a multiple of 8.
     #[must_use]
-    pub const fn of(record: u64) -> Self {
+    pub const fn for_record(record: u64) -> Self {
         Self { record, padding: (8 - record % 8) % 8 }
     }
 
     /// Encodes the length field.
     #[must_use]
-    pub const fn to_bytes(self) -> [u8; HEADER] {
+    pub const fn to_bytes(self) -> [u8; LENGTH_FIELD_BYTES] {
         let padding_bits =
             if self.padding == 0 { 0 } else { PADDING_FLAG | self.padding << PADDING_SHIFT };
         (self.record | padding_bits).to_le_bytes()
@@ -125,7 +129,7 @@ impl Encoder {
         let record = WalRecord { r#type: kind as i64, crc: self.crc, data: data.map(Bytes::from) };
         let record = record.encode_to_vec();
 
-        let length = FrameLength::of(record.len() as u64);
+        let length = FrameLength::for_record(record.len() as u64);
         self.out.extend_from_slice(&length.to_bytes());
         self.out.extend_from_slice(&record);
         // Pad the frame to a multiple of 8 bytes, so that the next length field never crosses a
@@ -203,16 +207,16 @@ impl<R: Read> Segment<R> {
             return Ok(None);
         }
 
-        let mut field = [0; HEADER];
-        if remaining < HEADER as u64 {
+        let mut field = [0; LENGTH_FIELD_BYTES];
+        if remaining < LENGTH_FIELD_BYTES as u64 {
             return self.handle_truncated_frame("a length field");
         }
         self.read_exact(&mut field)?;
         let Some(length) = FrameLength::parse(field) else { return Ok(None) };
 
         let frame_len = length.record + length.padding;
-        self.frame_end = self.offset.saturating_add(HEADER as u64 + frame_len);
-        if frame_len > remaining - HEADER as u64 {
+        self.frame_end = self.offset.saturating_add(LENGTH_FIELD_BYTES as u64 + frame_len);
+        if frame_len > remaining - LENGTH_FIELD_BYTES as u64 {
             return self.handle_truncated_frame("a record");
         }
         if length.record > MAX_RECORD_BYTES {
@@ -237,12 +241,13 @@ impl<R: Read> Segment<R> {
     ) -> Result<Option<(RecordKind, Bytes)>> {
         // Like etcd, check this before removing the padding. An interrupted write leaves whole
         // sectors of zeros, and any other invalid record is corruption.
-        let looks_torn = self.is_last && has_zero_sector(&body, self.offset + HEADER as u64);
+        let looks_torn =
+            self.is_last && has_zero_sector(&body, self.offset + LENGTH_FIELD_BYTES as u64);
         body.truncate(usize::try_from(length.record).unwrap_or(usize::MAX));
 
         match self.verify_record(body.into()) {
             Ok(record) => {
-                self.offset += HEADER as u64 + length.record + length.padding;
+                self.offset += LENGTH_FIELD_BYTES as u64 + length.record + length.padding;
                 Ok(Some(record))
             }
             Err(_) if looks_torn => {
@@ -449,7 +454,7 @@ impl LogFacts {
     /// etcd writes the snapshot file before the WAL record, so a power failure can leave a file
     /// without a record.
     #[must_use]
-    pub fn knows(&self, snapshot: &SnapshotMetadata) -> bool {
+    pub fn has_committed_snapshot(&self, snapshot: &SnapshotMetadata) -> bool {
         snapshot.index <= self.state.commit
             && self.snapshot_marks.contains(&(snapshot.index, snapshot.term))
     }
@@ -548,12 +553,12 @@ mod tests {
     #[test]
     fn length_field_round_trips() {
         for record in [1, 7, 8, 9, 1 << 40] {
-            let length = FrameLength::of(record);
+            let length = FrameLength::for_record(record);
             assert_eq!((length.record + length.padding) % 8, 0);
             assert_eq!(FrameLength::parse(length.to_bytes()), Some(length));
         }
         assert_eq!(FrameLength::parse([0; 8]), None);
-        assert_eq!(FrameLength::of(4).to_bytes(), [4, 0, 0, 0, 0, 0, 0, 0x84]);
+        assert_eq!(FrameLength::for_record(4).to_bytes(), [4, 0, 0, 0, 0, 0, 0, 0x84]);
     }
 
     fn three_member_segment() -> (NewCluster, Vec<u8>) {

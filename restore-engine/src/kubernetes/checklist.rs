@@ -8,7 +8,7 @@ use etcdr_schemas::report::{CheckStep, EncryptionKey, KubernetesFacts};
 
 use super::key_rules::{self, COMPACT_REV_KEY, Treatment};
 use super::value::has_service;
-use super::{Encoding, encoding, without_chance};
+use super::{Encoding, encoding, merge_spurious_key_names};
 
 /// The maximum number of encryption-at-rest keys to count separately. Real clusters have only a
 /// few.
@@ -55,7 +55,7 @@ impl ChecklistFacts {
                 .into_iter()
                 .map(|(name, count)| (name.to_owned(), count))
                 .collect(),
-            encryption_keys: without_chance(
+            encryption_keys: merge_spurious_key_names(
                 self.encryption_keys.into_iter().map(to_encryption_key).collect(),
             ),
         }

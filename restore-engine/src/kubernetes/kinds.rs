@@ -7,7 +7,7 @@ use super::key_rules::stored_name;
 use super::metadata::{MAX_OBJECT_BYTES, first_ones};
 
 /// The key prefix of CustomResourceDefinitions, relative to the API server's prefix.
-pub const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
+pub const CRD_KEY_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions/";
 
 /// The stored resource types from `kubectl api-resources`, by API group. Each is written as
 /// `plural` or `plural:short`.

@@ -145,7 +145,7 @@ impl<'a> FieldValue<'a> {
             _ => &[],
         };
         let fields =
-            Fields::of(message).flatten().filter(move |(field_number, _)| *field_number == number);
+            Fields::new(message).flatten().filter(move |(field_number, _)| *field_number == number);
         fields.map(|(_, value)| Self::Protobuf(value))
     }
 }

@@ -45,7 +45,7 @@ struct Manager {
 impl Metadata {
     /// Parses the metadata from an etcd value.
     #[must_use]
-    pub fn of(value: &[u8]) -> Self {
+    pub fn parse(value: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct Object {
             metadata: Metadata,
@@ -67,13 +67,14 @@ impl Metadata {
             String::from_utf8_lossy(bytes_field(message, number).unwrap_or_default()).into_owned()
         };
         let repeated = |number| {
-            let fields =
-                Fields::of(meta).flatten().filter(move |(field_number, _)| *field_number == number);
+            let fields = Fields::new(meta)
+                .flatten()
+                .filter(move |(field_number, _)| *field_number == number);
             fields.filter_map(|(_, value)| value.bytes()).take(MAX_LIST_ITEMS)
         };
         let time = |entry| {
             let (_, seconds) =
-                Fields::of(bytes_field(entry, 4)?).flatten().find(|field| field.0 == 1)?;
+                Fields::new(bytes_field(entry, 4)?).flatten().find(|field| field.0 == 1)?;
             DateTime::from_timestamp(seconds.signed()?, 0)
         };
         let manager = |entry| Manager { manager: text(entry, 1), time: time(entry) };
@@ -171,7 +172,7 @@ mod tests {
             (b"", false),
         ];
         for (number, (value, expected)) in cases.into_iter().enumerate() {
-            assert_eq!(Metadata::of(value).is_being_deleted(), expected, "{number}");
+            assert_eq!(Metadata::parse(value).is_being_deleted(), expected, "{number}");
         }
     }
 
@@ -184,7 +185,7 @@ mod tests {
         let json = br#"{"metadata": {"uid": "u", "ownerReferences": [{"uid": "o"}],
             "managedFields": [{"manager": "b", "time": "1970-01-01T00:00:09Z"},
                               {"manager": "a", "time": "1970-01-01T00:00:05Z"}]}}"#;
-        for metadata in [Metadata::of(&protobuf), Metadata::of(json)] {
+        for metadata in [Metadata::parse(&protobuf), Metadata::parse(json)] {
             let (manager, time) = metadata.last_manager().unwrap();
             assert_eq!((&*metadata.uid, &*manager, time.timestamp()), ("u", "b", 9));
             assert!(metadata.owners().eq(["o"]));
@@ -194,7 +195,8 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_metadata_does_not_panic(meta in prop::collection::vec(any::<u8>(), 0..120)) {
-            prop_assert!(Metadata::of(&protobuf_object(&meta)).owners().count() <= MAX_LIST_ITEMS);
+            let owner_count = Metadata::parse(&protobuf_object(&meta)).owners().count();
+            prop_assert!(owner_count <= MAX_LIST_ITEMS);
         }
     }
 }

@@ -85,7 +85,7 @@ impl ObjectName {
 impl Selector {
     /// Returns `true` if `key` is selected.
     #[must_use]
-    pub fn fits(&self, key: &[u8]) -> bool {
+    pub fn matches(&self, key: &[u8]) -> bool {
         let matches_key = |selected: &Vec<u8>| {
             if self.prefix { key.starts_with(selected) } else { key == selected }
         };
@@ -184,7 +184,7 @@ impl Selector {
     /// Returns the first selected key or object, using the plural resource name. Similar keys are
     /// found by comparing them with this text.
     #[must_use]
-    pub fn example(&self) -> String {
+    pub fn first_name(&self) -> String {
         let Some(first) = self.objects.first() else {
             let namespace = || format!("namespaces/{}", self.namespace.as_deref().unwrap_or(""));
             return self.keys.first().map_or_else(namespace, |key| key_text(key));
@@ -207,7 +207,7 @@ impl Selector {
 
     /// Returns the command-line arguments that reproduce this selector, except for `--prefix`.
     #[must_use]
-    pub fn words(&self) -> Vec<String> {
+    pub fn to_arguments(&self) -> Vec<String> {
         if !self.keys.is_empty() {
             return self.keys.iter().map(|key| key_text(key)).collect();
         }
@@ -219,7 +219,7 @@ impl Selector {
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words().join(" "))
+        f.write_str(&self.to_arguments().join(" "))
     }
 }
 
@@ -277,13 +277,13 @@ mod tests {
         for (namespace, objects, key, expected) in cases {
             let mut selector = select(namespace, objects);
             selector.resolve(&[&mouse_kind("a.io")]).unwrap();
-            let is_selected = selector.fits(format!("/registry/{key}").as_bytes());
+            let is_selected = selector.matches(format!("/registry/{key}").as_bytes());
             assert_eq!(is_selected, expected, "{namespace} {objects} {key}");
         }
 
         assert_eq!((ObjectName::parse("secret/"), ObjectName::parse("/a")), (None, None));
         let raw = |prefix| Selector { keys: vec!["/shop/".into()], prefix, ..Selector::default() };
-        assert!(raw(true).fits(b"/shop/a") && !raw(false).fits(b"/shop/a"));
+        assert!(raw(true).matches(b"/shop/a") && !raw(false).matches(b"/shop/a"));
     }
 
     #[test]

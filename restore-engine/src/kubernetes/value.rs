@@ -74,7 +74,7 @@ fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
     let (mut api_version, mut kind) = ("", "");
     let mut raw = None;
     let mut is_other_format = false;
-    for field in Fields::of(envelope) {
+    for field in Fields::new(envelope) {
         match field.ok_or(MALFORMED)? {
             (1, Value::Bytes(meta)) => {
                 (api_version, kind) = parse_type_meta(meta).ok_or(MALFORMED)?;
@@ -91,7 +91,7 @@ fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
     }
 
     let raw = raw.ok_or("the protobuf envelope contains no object")?;
-    if !is_other_format && !Fields::of(raw).all(|field| field.is_some()) {
+    if !is_other_format && !Fields::new(raw).all(|field| field.is_some()) {
         return Err("the object in the protobuf envelope is truncated or malformed");
     }
     Ok(Encoding::Protobuf { api_version, kind })
@@ -99,7 +99,7 @@ fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
 
 fn parse_type_meta(message: &[u8]) -> Option<(&str, &str)> {
     let (mut api_version, mut kind) = ("", "");
-    for field in Fields::of(message) {
+    for field in Fields::new(message) {
         match field? {
             (1, value) => api_version = value.text()?,
             (2, value) => kind = value.text()?,
@@ -191,7 +191,7 @@ pub fn has_service(value: &[u8]) -> bool {
 
 /// Returns the contents of the first length-delimited protobuf field with the given number.
 pub(super) fn bytes_field(message: &[u8], number: u64) -> Option<&[u8]> {
-    Fields::of(message).find_map(|field| match field {
+    Fields::new(message).find_map(|field| match field {
         Some((field_number, Value::Bytes(bytes))) if field_number == number => Some(bytes),
         _ => None,
     })

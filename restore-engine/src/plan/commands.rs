@@ -53,7 +53,7 @@ pub(crate) fn start_command(plan: &Plan, target: &Target) -> String {
     line.push_flag("--initial-cluster", &plan.cluster.initial().to_string());
     line.push_flag("--initial-cluster-token", plan.cluster.token());
     line.push_flag("--initial-advertise-peer-urls", &peer_urls.join(","));
-    line.push_flag("--listen-peer-urls", &join_urls(&member.peer_urls, PeerUrl::listen));
+    line.push_flag("--listen-peer-urls", &join_urls(&member.peer_urls, PeerUrl::listen_url));
     if uses_tls(&peer_urls) {
         let [(cert, _), (key, _), (ca, _)] = PEER_TLS;
         line.push_flag("--peer-cert-file", cert);
@@ -187,7 +187,7 @@ fn relocate_client_urls(previous: &FormerMember, member: &Member) -> Vec<String>
 fn listen_urls(urls: &[String]) -> String {
     let mut unique_urls: Vec<String> = Vec::new();
     for url in urls {
-        let listen_url = PeerUrl::parse(url).map_or_else(|_| url.clone(), |url| url.listen());
+        let listen_url = PeerUrl::parse(url).map_or_else(|_| url.clone(), |url| url.listen_url());
         if !unique_urls.contains(&listen_url) {
             unique_urls.push(listen_url);
         }

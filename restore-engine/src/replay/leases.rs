@@ -7,7 +7,7 @@ use etcdr_schemas::ReadAt;
 use etcdr_schemas::pb::disk::Lease;
 use prost::Message as _;
 
-use super::{Moment, RowSource};
+use super::{ReplayTarget, RowSource};
 use crate::error::Result;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::mvcc::{KeyValue, RowKey};
@@ -69,7 +69,7 @@ impl LeaseUsage {
             return;
         }
 
-        let key = Fingerprint::of(key).to_bytes();
+        let key = Fingerprint::from_key(key).to_bytes();
         self.lease_by_key.remove(&key);
         if !is_leased {
             return;
@@ -89,7 +89,7 @@ impl LeaseUsage {
         base: &Db<R>,
         bucket: &Bucket,
         source: &dyn RowSource,
-        moment: Moment,
+        moment: ReplayTarget,
     ) -> Result<LeasePlan> {
         let mut missing = self.referenced.clone();
         let mut longest = 0;

@@ -14,7 +14,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     DanglingLeases, DropReason, DroppedKeys, KubernetesFacts, PlannedRebuild, Rebuilt,
 };
-use etcdr_schemas::{Hidden, Progress, Sha256Digest};
+use etcdr_schemas::{NoProgress, Progress, Sha256Digest};
 
 use super::normalize::{self, DatabaseChanges};
 use super::rebuild::{self, Prescan, RebuildOutcome};
@@ -28,7 +28,7 @@ use crate::format::bolt::Db;
 use crate::format::bolt::patch::{self, Patch};
 use crate::format::{buckets, facts};
 use crate::plan::Plan;
-use crate::stream::intake::{Intake, Shape, Sink};
+use crate::stream::intake::{DatabaseLayout, FileReceiver, Sink};
 
 /// The contents of a restore source, which is a snapshot file or a raw database.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub(super) fn copy_and_patch(
         SourceBytes::File(path) => adopt_source_file(disk, plan, &path, db_path, progress)?,
         SourceBytes::Chunks(chunks) => {
             let mut file = disk.create(db_path)?;
-            file.write_behind()?;
+            file.start_write_behind()?;
             write_source(plan, file, None, chunks, progress)?
         }
     };
@@ -121,7 +121,7 @@ pub(super) fn rebuild_database(
     drop(staged);
 
     let mut file = disk.create(db_path)?;
-    file.write_behind()?;
+    file.start_write_behind()?;
     let (file, outcome, mut changes) =
         rewrite_and_verify(plan, rebuild, scratch_path, outline, file, progress)?;
     // Remove the staged source now, because the other members' copies need its disk space.
@@ -171,9 +171,9 @@ fn rewrite_and_verify(
     let (check_result, file, rewrite_result) = std::thread::scope(|scope| {
         let check = scope.spawn(|| match outline.structure() {
             Some(_) => Ok(()),
-            None => verify::verify_structure(&db, &Hidden).map(drop),
+            None => verify::verify_structure(&db, &NoProgress).map(drop),
         });
-        let (out, write) = Pipe::to(file);
+        let (out, write) = Pipe::new(file);
         let writer = scope.spawn(write);
         let rewrite_result =
             rebuild::rewrite(&db, &changes.patch, (rebuild, &prescan), out, progress)
@@ -272,7 +272,7 @@ fn adopt_source_file(
     to: &Path,
     progress: &dyn Progress,
 ) -> Result<(Sha256Digest, NewFile)> {
-    let file = disk.take(from, to, progress)?;
+    let file = disk.link_or_copy(from, to, progress)?;
     let size = to.metadata().map_err(|e| Error::io("access", to, e))?.len();
     require_planned("the database size", &plan.source.facts.db_size, &size)?;
     Ok((plan.source.sha256, file))
@@ -290,7 +290,7 @@ fn write_source(
     progress: &dyn Progress,
 ) -> Result<(Sha256Digest, NewFile)> {
     let mut sink = StagedFileSink { plan, file, outline, progress };
-    let mut intake = Intake::new(plan.source.expected);
+    let mut intake = FileReceiver::new(plan.source.expected);
 
     progress.begin("write", Some(plan.source.facts.db_size));
     for chunk in chunks {
@@ -300,7 +300,7 @@ fn write_source(
     progress.end();
 
     received.check(plan.source.expected, plan.skip_hash_check)?;
-    if let Some(content) = received.content() {
+    if let Some(content) = received.content_sha256() {
         // The member IDs are derived from this checksum.
         require_planned("the SHA-256 of the database", &plan.source.sha256, &content)?;
     }
@@ -316,7 +316,7 @@ struct StagedFileSink<'a> {
 }
 
 impl Sink for StagedFileSink<'_> {
-    fn begin(&mut self, shape: &Shape) -> Result<()> {
+    fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         let facts = &self.plan.source.facts;
         require_planned("the database size", &facts.db_size, &shape.db_size)?;
         require_planned("the page size", &facts.page_size, &shape.meta.page_size)?;

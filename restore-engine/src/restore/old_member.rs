@@ -59,7 +59,7 @@ pub fn requests_after(database: &Path) -> u64 {
 
 /// A summary of the WAL entries that are not yet applied to a member's database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unapplied {
+pub struct UnappliedEntries {
     /// The number of readable requests that can change data, committed or not.
     pub requests: u64,
     /// The WAL corruption, if any. A corrupt WAL may contain more requests than were counted.
@@ -68,10 +68,10 @@ pub struct Unapplied {
 
 /// Compares `snap/db` with the member's WAL. Returns `None` if the database cannot be read.
 #[must_use]
-pub fn unapplied_entries(database: &Path) -> Option<Unapplied> {
+pub fn unapplied_entries(database: &Path) -> Option<UnappliedEntries> {
     let db = Db::open(LocalFile::open(database).ok()?).ok()?;
     let index = facts::facts(&db).ok()?.raft_index.unwrap_or_default().0;
-    let wal = Survey::of(&database.parent()?.parent()?.join("wal"));
+    let wal = Survey::from_dir(&database.parent()?.parent()?.join("wal"));
     let tail = wal.tail(index);
 
     let mut requests = 0;
@@ -84,7 +84,7 @@ pub fn unapplied_entries(database: &Path) -> Option<Unapplied> {
         .err()
         .map(|error| Damage { reason: StopReason::Unreadable, message: error.to_string() });
     let damage = unreadable.or(tail.damage).or_else(|| wal.first_damage().cloned());
-    Some(Unapplied { requests, damage })
+    Some(UnappliedEntries { requests, damage })
 }
 
 /// Reads the cluster and member IDs from the metadata record at the start of the first WAL segment.

@@ -20,9 +20,9 @@ use crate::format::bolt::patch::Patch;
 use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets;
-use crate::format::mvcc::{RowKey, Sum, without_lease};
+use crate::format::mvcc::{RowKey, RunningCrc, without_lease};
 use crate::kubernetes::ChecklistFacts;
-use crate::scan::rows::{Row, bad_row, rows};
+use crate::scan::rows::{Row, for_each_row, invalid_row_error};
 use prescan::{
     LeaseIndex, LeaseTracker, MAX_TRACKED_KEYS, count_keys_by_lease, missing_lease, track_record,
 };
@@ -166,7 +166,7 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
         let mut last_kept_revision = Revision(0);
         let db = self.db;
 
-        rows(db, bucket, &mut |row| {
+        for_each_row(db, bucket, &mut |row| {
             progress.advance((row.raw.len() + row.message.len()) as u64);
             self.rebuilt.rows_read += 1;
             last_revision = row.at.main;
@@ -183,7 +183,7 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
         // If the tracker ran out of room, scan again for the keys that it deferred.
         while tracker.next_pass() {
             let mut filter = RecordFilter::new(self.plan, self.prescan);
-            rows(db, bucket, &mut |row| {
+            for_each_row(db, bucket, &mut |row| {
                 if filter.should_keep(&row) {
                     track_record(&mut tracker, &row, self.lease_to_track(&row)?)
                 } else {
@@ -211,7 +211,8 @@ impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
         }
 
         self.rebuilt.rows_detached += 1;
-        let invalid_value = || bad_row(row.raw, "the value is not a valid KeyValue message");
+        let invalid_value =
+            || invalid_row_error(row.raw, "the value is not a valid KeyValue message");
         let detached = without_lease(row.message).ok_or_else(invalid_value)?;
         self.out.write_record(row.raw, &detached)
     }
@@ -329,10 +330,10 @@ impl<W: Write + Seek> ChecksumWriter<W> {
 pub(crate) struct RecordChecksum {
     /// The count and checksum for the `key` bucket. The semantic check computes the same sum, so
     /// verification does not need to read these records twice.
-    key_bucket: (u64, Sum),
+    key_bucket: (u64, RunningCrc),
     /// The count and checksum for all other buckets. The sum also covers every bucket name and the
     /// lengths of keys and values.
-    other_buckets: (u64, Sum),
+    other_buckets: (u64, RunningCrc),
 }
 
 impl RecordChecksum {
@@ -343,7 +344,7 @@ impl RecordChecksum {
     /// Fails if the database is corrupt or cannot be read.
     pub(crate) fn from_database<R: ReadAt>(db: &Db<R>, rows: u64, sum: RowSum) -> Result<Self> {
         let mut checksum =
-            Self { key_bucket: (rows, Sum::new(sum.crc32c, sum.bytes)), ..Self::default() };
+            Self { key_bucket: (rows, RunningCrc::new(sum.crc32c, sum.bytes)), ..Self::default() };
         for bucket in db.buckets()? {
             checksum.add_bucket_name(&bucket.name);
             if bucket.name != buckets::KEY {

@@ -11,8 +11,8 @@ use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::build::BuiltDatabase;
 use super::staged_dir::undo_command_for;
-use super::targets::Remarks;
-use crate::disk::durable::{Disk, aside_name, sibling};
+use super::targets::TargetNotices;
+use crate::disk::durable::{Disk, sibling_path, unused_aside_path};
 use crate::error::Result;
 use crate::format::facts::no_keys_note;
 use crate::kubernetes::checklist;
@@ -22,14 +22,17 @@ use crate::plan::{Plan, commands};
 pub(super) struct RestoreOutcome {
     pub(super) built: BuiltDatabase,
     pub(super) moved_aside: Vec<MovedAside>,
-    pub(super) remarks: Remarks,
+    pub(super) remarks: TargetNotices,
     pub(super) finished_at: DateTime<Utc>,
 }
 
 /// Returns the paths of the JSON and text receipts, which are next to the data directory.
 #[must_use]
 pub fn receipt_paths(data_dir: &Path) -> [PathBuf; 2] {
-    [sibling(data_dir, "", ".etcdr-receipt.json"), sibling(data_dir, "", ".etcdr-receipt.txt")]
+    [
+        sibling_path(data_dir, "", ".etcdr-receipt.json"),
+        sibling_path(data_dir, "", ".etcdr-receipt.txt"),
+    ]
 }
 
 /// Writes the receipts next to every target. The restore has already succeeded at this point, so a
@@ -59,7 +62,7 @@ pub(super) fn write(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> Restor
 /// than overwritten.
 fn write_receipt_file(disk: &Disk, path: &Path, bytes: &[u8], stamp: &str) -> Result<()> {
     if path.exists() {
-        disk.rename(path, &aside_name(path, stamp))?;
+        disk.rename(path, &unused_aside_path(path, stamp))?;
     }
     disk.replace(path, bytes)
 }

@@ -13,7 +13,9 @@ use etcdr_schemas::report::MovedAside;
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::targets::{SNAP_DIR, TargetDir, TargetState, data_entries, is_pinned};
-use crate::disk::durable::{Disk, MOVED, aside_name, aside_name_in, parent, sibling};
+use crate::disk::durable::{
+    Disk, MOVED_ASIDE_MARKER, parent, sibling_path, unused_aside_path, unused_aside_path_in,
+};
 use crate::disk::local::{Attributes, Lock};
 use crate::error::{Error, Result, quote};
 use crate::plan::{Plan, commands};
@@ -76,8 +78,8 @@ impl StagedDir {
             TargetState::Absent | TargetState::Empty => {
                 return Ok(ClearedTarget { moved: None, exchange: None });
             }
-            TargetState::Occupied => aside_name(path, &plan.stamp()),
-            TargetState::OccupiedInPlace => aside_name_in(path, &plan.stamp()),
+            TargetState::Occupied => unused_aside_path(path, &plan.stamp()),
+            TargetState::OccupiedInPlace => unused_aside_path_in(path, &plan.stamp()),
         };
 
         let path_text = |path: &Path| path.display().to_string();
@@ -191,7 +193,7 @@ pub(super) fn find_misnamed_dir(parent_dir: &Path, stage: &Path) -> Option<PathB
         Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     let path = parent_dir.join(name);
     (is_inside_parent
-        && name.contains(MOVED)
+        && name.contains(MOVED_ASIDE_MARKER)
         && file_id(&path).is_ok_and(|actual_id| actual_id == id))
     .then_some(path)
 }
@@ -357,7 +359,7 @@ impl DeniedAttributes {
         }
 
         let quoted_path = quote(&path.display().to_string());
-        let label_denied = names.iter().any(|name| name == crate::disk::local::SELINUX);
+        let label_denied = names.iter().any(|name| name == crate::disk::local::SELINUX_XATTR);
         let relabel =
             if label_denied { format!(" && restorecon -R {quoted_path}") } else { String::new() };
         Ok(Some(NoticeKind::RestoreAttributesNotKept.with(format!(
@@ -383,14 +385,14 @@ fn apply_attributes_recursively(
     let old = old.filter(|old| old.symlink_metadata().is_ok_and(|meta| meta.is_dir() == is_dir));
     let attributes = match (old, is_dir) {
         (Some(old), true) => Attributes::read(old)?,
-        (Some(old), false) => Attributes::read(old)?.of_file(),
-        (None, true) => Attributes::read(template_dir)?.of_child(NEW_DIR_MODE),
+        (Some(old), false) => Attributes::read(old)?.for_replacement_file(),
+        (None, true) => Attributes::read(template_dir)?.for_child(NEW_DIR_MODE),
         (None, false) => match find_similar_file(template_dir, new)? {
-            Some(sibling) => Attributes::read(&sibling)?.of_file(),
-            None => Attributes::read(template_dir)?.of_child(NEW_FILE_MODE),
+            Some(sibling) => Attributes::read(&sibling)?.for_replacement_file(),
+            None => Attributes::read(template_dir)?.for_child(NEW_FILE_MODE),
         },
     };
-    denied.names.extend(disk.give(new, &attributes)?);
+    denied.names.extend(disk.apply_attributes(new, &attributes)?);
 
     if is_dir {
         let template_dir = old.unwrap_or(template_dir);
@@ -421,8 +423,8 @@ fn sorted_children(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// Gives the directory for moved-aside entries the same owner as its parent.
 fn inherit_parent_owner(disk: &Disk, aside: &Path) -> Result<()> {
-    let attributes = Attributes::read(parent(aside))?.of_child(NEW_DIR_MODE);
-    disk.give(aside, &attributes).map(drop)
+    let attributes = Attributes::read(parent(aside))?.for_child(NEW_DIR_MODE);
+    disk.apply_attributes(aside, &attributes).map(drop)
 }
 
 // The note that explains a moved-aside directory to the operator. It is written before the move,
@@ -430,7 +432,7 @@ fn inherit_parent_owner(disk: &Disk, aside: &Path) -> Result<()> {
 
 /// Returns the path of the note for the moved-aside directory `aside`.
 fn note_path(aside: &Path) -> PathBuf {
-    sibling(aside, "", ".etcdr-receipt.txt")
+    sibling_path(aside, "", ".etcdr-receipt.txt")
 }
 
 /// Returns the text of the note, which describes the move and how to undo it.

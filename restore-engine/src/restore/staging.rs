@@ -16,10 +16,10 @@ use etcdr_schemas::report::MovedAside;
 
 use super::staged_dir::{self, ClearedTarget, Exchange, RenameLog, Stage, StagedDir};
 use super::targets::{
-    self, Remarks, SNAP_DIR, TargetDir, TargetLayout, TargetState, WAL_DIR, examine_targets,
+    self, SNAP_DIR, TargetDir, TargetLayout, TargetNotices, TargetState, WAL_DIR, examine_targets,
 };
-use crate::disk::durable::{Disk, STAGE, parent, sibling};
-use crate::disk::local::{Lock, Watch};
+use crate::disk::durable::{Disk, STAGING_MARKER, parent, sibling_path};
+use crate::disk::local::{FileOpenMonitor, Lock};
 use crate::error::{Error, Result};
 use crate::plan::{Plan, Target};
 
@@ -51,7 +51,7 @@ pub(super) struct Staging {
     /// one new parent directory.
     layouts: Vec<TargetLayout>,
     /// Warnings and notes about the targets.
-    remarks: Remarks,
+    remarks: TargetNotices,
     /// A message for each leftover of an interrupted restore that was removed.
     notices: Vec<String>,
 }
@@ -61,7 +61,7 @@ pub(super) struct InstallOutcome {
     pub(super) moved_aside: Vec<MovedAside>,
     /// A message for each leftover of an interrupted restore that was removed.
     pub(super) notices: Vec<String>,
-    pub(super) remarks: Remarks,
+    pub(super) remarks: TargetNotices,
 }
 
 /// The file name of the temporary copy of the source that a rebuild reads from.
@@ -162,9 +162,9 @@ impl Staging {
     ) -> Result<PathBuf> {
         let root = if matches!(target_dir.state, TargetState::Empty | TargetState::OccupiedInPlace)
         {
-            target_dir.path.join(format!("{STAGE}{}", self.stamp))
+            target_dir.path.join(format!("{STAGING_MARKER}{}", self.stamp))
         } else {
-            sibling(&target_dir.path, ".", &format!("{STAGE}{}", self.stamp))
+            sibling_path(&target_dir.path, ".", &format!("{STAGING_MARKER}{}", self.stamp))
         };
 
         let parent_dir = parent(&root).to_owned();
@@ -352,7 +352,7 @@ const OPEN_DETECTION_DELAY: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(super) struct OldDataGuard {
     _locks: Vec<Lock>,
-    watch: Watch,
+    watch: FileOpenMonitor,
     data_dirs: Vec<PathBuf>,
 }
 
@@ -377,11 +377,11 @@ impl OldDataGuard {
 
         // Start watching before locking. A process that opens the database earlier gets the lock,
         // and one that opens it later is detected.
-        let watch = Watch::on(&dirs)?;
+        let watch = FileOpenMonitor::start(&dirs)?;
         let mut locks = Vec::new();
         for (path, file) in databases {
             let by = "etcd is running and holds a lock on it";
-            locks.push(Lock::of(file, &path)?.ok_or(Error::Busy { path, by })?);
+            locks.push(Lock::try_from_file(file, &path)?.ok_or(Error::Busy { path, by })?);
         }
 
         let data_dirs = layouts.iter().map(|layout| layout.data_dir.clone()).collect();
@@ -395,7 +395,7 @@ impl OldDataGuard {
     pub(super) fn require_not_opened(&self) -> Result<()> {
         let Some(path) = self.data_dirs.first().cloned() else { return Ok(()) };
         std::thread::sleep(OPEN_DETECTION_DELAY);
-        if self.watch.saw_an_opener() {
+        if self.watch.has_detected_open() {
             Err(Error::Busy { path, by: "another process opened its files during the restore" })
         } else {
             Ok(())

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind};
 
 use crate::check::v2_store::v2_keys_warning;
-use crate::disk::durable::{MOVED, STAGE, parent};
+use crate::disk::durable::{MOVED_ASIDE_MARKER, STAGING_MARKER, parent};
 use crate::disk::local::{
-    Attributes, LocalFile, Lock, Mount, Owner, has_label, is_locked_for_writing, mount_of,
+    Attributes, LocalFile, Lock, Mount, Owner, has_selinux_label, is_locked_for_writing, mount_of,
 };
 use crate::error::{Error, Obstacle, Result, quote};
 use crate::format::bolt::Db;
@@ -21,9 +21,9 @@ use crate::plan::{Plan, SLACK_PER_MEMBER, Target};
 
 /// Examines all targets, and fails if one cannot be written or replaced. Returns the layout of each
 /// target, and warnings and notes for the user.
-pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, Remarks)> {
+pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetNotices)> {
     let mut layouts = Vec::new();
-    let mut remarks = Remarks::default();
+    let mut remarks = TargetNotices::default();
     for target in &plan.targets {
         let layout = examine_target(target)?;
         let occupied = layout.dirs.iter().find(|target_dir| target_dir.state.is_occupied());
@@ -314,7 +314,10 @@ pub(super) fn data_entries(dir: &Path) -> Result<Vec<PathBuf>> {
     for entry in fs::read_dir(dir).map_err(io_error)? {
         let name = entry.map_err(io_error)?.file_name();
         let text = name.to_string_lossy();
-        if text != LOST_AND_FOUND && !text.starts_with(STAGE) && !text.starts_with(MOVED) {
+        if text != LOST_AND_FOUND
+            && !text.starts_with(STAGING_MARKER)
+            && !text.starts_with(MOVED_ASIDE_MARKER)
+        {
             paths.push(dir.join(&name));
         }
     }
@@ -549,7 +552,7 @@ fn existing_ancestor(path: &Path) -> PathBuf {
 
 /// Warnings and notes about the target directories of a restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Remarks {
+pub struct TargetNotices {
     /// Problems to check before starting etcd.
     pub warnings: Vec<String>,
     /// Notes on inherited attributes and other consequences of the existing layout.
@@ -564,7 +567,11 @@ const WAL_INSIDE_NOTE: &str = "The WAL is written inside the data directory. If 
     --wal-dir or ETCD_WAL_DIR, restore with the same --wal-dir. Otherwise, etcd will replay the \
     old WAL over the restored data.";
 
-fn add_target_notices(layout: &TargetLayout, target: &Target, remarks: &mut Remarks) -> Result<()> {
+fn add_target_notices(
+    layout: &TargetLayout,
+    target: &Target,
+    remarks: &mut TargetNotices,
+) -> Result<()> {
     for target_dir in &layout.dirs {
         remarks.add_notices(in_place_notice(target_dir));
         remarks.add_notices(kept_attributes_notice(target_dir)?);
@@ -596,7 +603,7 @@ fn kept_attributes_notice(target_dir: &TargetDir) -> Result<Option<Notice>> {
         return Ok(None);
     }
     let Attributes { owner, mode, extended } = Attributes::read(&target_dir.path)?;
-    if owner == Owner::own() && mode == 0o700 && extended.is_empty() {
+    if owner == Owner::current_process() && mode == 0o700 && extended.is_empty() {
         return Ok(None);
     }
 
@@ -610,7 +617,7 @@ fn kept_attributes_notice(target_dir: &TargetDir) -> Result<Option<Notice>> {
 }
 
 /// Adds a notice if the new WAL location may differ from the one in etcd's configuration.
-fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut Remarks) {
+fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetNotices) {
     let data_dir = &layout.data_dir;
     let default_wal_dir = data_dir.join(WAL_DIR);
     let had_default_wal = !wal_segments(&default_wal_dir).is_empty();
@@ -657,7 +664,7 @@ fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut Remarks
 
 /// Adds a notice about file ownership for targets that have no existing directory to inherit an
 /// owner from.
-fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut Remarks) {
+fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut TargetNotices) {
     let new_targets = plan
         .targets
         .iter()
@@ -671,7 +678,7 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut Remarks
 
     let quoted_dirs: Vec<_> = dirs.iter().map(|dir| quote(&dir.display().to_string())).collect();
     let quoted_dirs = quoted_dirs.join(" ");
-    let relabel = if has_label(&existing_ancestor(parent(first))) {
+    let relabel = if has_selinux_label(&existing_ancestor(parent(first))) {
         format!(" and `restorecon -R {quoted_dirs}`")
     } else {
         String::new()
@@ -680,8 +687,8 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut Remarks
         "The restored files are owned by {} (UID:GID). If etcd runs as another user, change the \
          owner of the files before you start etcd, for example with `chown -R etcd:etcd \
          {quoted_dirs}`{relabel}.",
-        Owner::own()
+        Owner::current_process()
     )));
 }
 
-etcdr_schemas::has_notices!(Remarks { warnings: Warning, notes: Note });
+etcdr_schemas::has_notices!(TargetNotices { warnings: Warning, notes: Note });

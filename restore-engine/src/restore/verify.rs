@@ -7,7 +7,7 @@ use etcdr_schemas::{Progress, ReadAt};
 
 use super::rebuild::{self, MissingLeases, RecordChecksum};
 use super::staging::MemberStage;
-use crate::check::semantic::{self, Examined, Semantic, kinds};
+use crate::check::semantic::{self, DatabaseVerdict, Semantic, kinds};
 use crate::check::structure::check;
 use crate::disk::durable::NewFile;
 use crate::disk::local::LocalFile;
@@ -20,7 +20,7 @@ use crate::plan::Plan;
 /// The resource limits for verification. Two threads keep up with a disk, and restore hosts are
 /// often short of memory. Small reads are cheap because the file is in the page cache.
 const VERIFY_BUDGET: ScanBudget =
-    ScanBudget { workers: 2, answers: 1 << 20, table: semantic::KEY_TABLE };
+    ScanBudget { workers: 2, answers: 1 << 20, table: semantic::MAX_KEY_TABLE_BYTES };
 
 /// The result of verifying the database that all members start with.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(super) fn verify_database(
         reason: "the sync thread stopped unexpectedly".to_owned(),
     })??;
 
-    let Examined { structure, semantic } = examined?;
+    let DatabaseVerdict { structure, semantic } = examined?;
     let mut findings = require_undamaged(structure.findings)?;
     let Some(Semantic { contents, findings: record_findings, sum }) = semantic else {
         return Err(Error::Damaged { findings });
@@ -154,7 +154,7 @@ fn require(condition: bool, path: &Path, reason: &str) -> Result<()> {
 mod tests {
     use std::io::Cursor;
 
-    use etcdr_schemas::{Hidden, Revision};
+    use etcdr_schemas::{NoProgress, Revision};
 
     use super::*;
     use crate::disk::durable::Disk;
@@ -197,7 +197,7 @@ mod tests {
         let path = dir.path().join("db");
         let mut file = Disk::default().create(&path).unwrap();
         file.write(&valid_bytes).unwrap();
-        let verify = |written| verify_database(&file, &path, Some(written), &Hidden);
+        let verify = |written| verify_database(&file, &path, Some(written), &NoProgress);
         verify(build_database(1024, revisions, meta).1).unwrap();
         for (_, other) in mismatches {
             let error = verify(other).unwrap_err();

@@ -208,7 +208,7 @@ impl CallerAccess {
             return Verdict::Unknown("the request has a key range that ends before it starts");
         }
 
-        let limit = range.limit();
+        let limit = range.exclusive_end();
         let mut covered_to = range.key.to_vec();
         for granted in self
             .permissions
@@ -218,7 +218,7 @@ impl CallerAccess {
             if granted.key > covered_to {
                 break;
             }
-            let Some(end) = granted.range().limit() else { return Verdict::Accepted };
+            let Some(end) = granted.range().exclusive_end() else { return Verdict::Accepted };
             covered_to = covered_to.max(end);
         }
         Verdict::accepted_if(limit.is_some_and(|limit| covered_to >= limit))

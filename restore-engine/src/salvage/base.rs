@@ -7,9 +7,9 @@ use etcdr_schemas::report::{Finding, SalvageBase, Severity};
 use etcdr_schemas::stream::RowSum;
 use etcdr_schemas::{Progress, ReadAt, Revision};
 
-use crate::check::inspect::disk_damage;
-use crate::check::semantic::{self, Examined, kinds};
-use crate::check::structure::strays;
+use crate::check::inspect::is_bad_sector_error;
+use crate::check::semantic::{self, DatabaseVerdict, kinds};
+use crate::check::structure::scan_stray_pages;
 use crate::disk::local::LocalFile;
 use crate::format::bolt::meta::{self, Meta};
 use crate::format::bolt::writer::{FIRST_TXID, Writer};
@@ -97,7 +97,7 @@ impl Base {
     /// Fails if the file cannot be read.
     pub fn check(&mut self, progress: &dyn Progress) -> Result<Condition> {
         let scratch_dir = self.db.scratch_dir();
-        let Examined { structure, semantic } =
+        let DatabaseVerdict { structure, semantic } =
             semantic::examine_with(self.db.source(), None, CHECK_BUDGET, scratch_dir, progress)?;
         let is_readable = semantic.as_ref().is_some_and(|semantic| semantic.contents.is_some());
         self.sum = semantic.as_ref().map(|semantic| semantic.sum);
@@ -166,7 +166,7 @@ impl Base {
 #[must_use]
 pub fn newest_revision_on_any_page(path: &Path) -> Option<Revision> {
     let file = LocalFile::open(path).ok()?;
-    strays(&file, detect_page_size(&file)).ok()?.newest
+    scan_stray_pages(&file, detect_page_size(&file)).ok()?.newest_revision
 }
 
 /// Returns the page size from the file's meta pages, or the default if neither is valid.
@@ -206,7 +206,7 @@ impl<R: ReadAt> ReadAt for MetaOverride<R> {
 pub fn is_unusable_database(error: &Error) -> bool {
     match error {
         Error::Local { source, .. } => source.kind() == io::ErrorKind::NotFound,
-        Error::Read { source, .. } => disk_damage(source),
+        Error::Read { source, .. } => is_bad_sector_error(source),
         Error::NotBolt { .. } | Error::Page { .. } | Error::NotEtcd { .. } | Error::Row { .. } => {
             true
         }

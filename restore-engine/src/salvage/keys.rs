@@ -75,7 +75,7 @@ impl NeededKeys {
 
         // Absorb every range that overlaps or touches the new one, from the last to the first.
         let mut start = range.key.to_vec();
-        let mut end = range.limit();
+        let mut end = range.exclusive_end();
         loop {
             let upper = end.as_deref().map_or(Bound::Unbounded, Bound::Included);
             let nearest = self.ranges.range::<[u8], _>((Bound::Unbounded, upper)).next_back();

@@ -12,10 +12,10 @@ use etcdr_schemas::report::RevisionRange;
 use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256Digest};
 
 use super::base::{MetaOverride, detect_page_size};
-use crate::check::inspect::{Tolerant, disk_damage};
-use crate::check::structure::strays;
+use crate::check::inspect::{BadSectorReader, is_bad_sector_error};
+use crate::check::structure::scan_stray_pages;
 use crate::disk::local::LocalFile;
-use crate::format::bolt::db::Window;
+use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::meta::{self, Meta};
 use crate::format::bolt::page::Node;
 use crate::format::bolt::writer::Writer;
@@ -61,7 +61,7 @@ pub fn write_readable_records<W: Write + Seek>(
     out: W,
     progress: &dyn Progress,
 ) -> Result<(W, ReadableRecords)> {
-    let file = Tolerant::new(LocalFile::open(path)?, disk_damage);
+    let file = BadSectorReader::new(LocalFile::open(path)?, is_bad_sector_error);
     let (db, roots) = open_any_root(&file)?;
     let (small_buckets, lost_buckets) = read_small_buckets(&db, &roots)?;
     let meta_record = |key: &[u8]| small_buckets.get(buckets::META)?.get(key);
@@ -138,7 +138,8 @@ fn open_any_root<R: ReadAt>(file: &R) -> Result<(Db<MetaOverride<&R>>, Vec<Bucke
         return Ok(opened);
     }
 
-    let stray_roots = strays(file, page_size)?.roots.into_iter().filter_map(with_buckets);
+    let stray_roots =
+        scan_stray_pages(file, page_size)?.root_candidates.into_iter().filter_map(with_buckets);
     let newest = stray_roots.max_by_key(|(db, roots)| {
         read_small_buckets(db, roots)
             .map_or(0, |(small_buckets, _)| consistent_index(&small_buckets))
@@ -207,7 +208,7 @@ fn walk_leaves<R: ReadAt>(
         Some(Root::Page(root)) => vec![*root],
     };
 
-    let mut window = Window::default();
+    let mut window = ReadWindow::default();
     let mut seen = BTreeSet::new();
     while let Some(page) = pending.pop() {
         let is_new = page < db.meta().high_water_mark && seen.insert(page);
@@ -231,7 +232,7 @@ fn valid_key_records(node: Node<'_>) -> impl Iterator<Item = (RowKey, &[u8])> {
         let key = RowKey::parse(row.key)?;
         let kv = KeyValue::parse(row.value)?;
         let is_valid = if key.tombstone {
-            kv.is_bare() && !kv.key.is_empty()
+            kv.has_only_key() && !kv.key.is_empty()
         } else {
             kv.mod_revision == key.main && !kv.key.is_empty() || row.value.is_empty()
         };
@@ -270,7 +271,7 @@ impl KeyRecordMerger {
         };
         let reachable = rows.walk_tree(db, bucket)?;
 
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         let mut page = 2;
         while page < db.meta().high_water_mark {
             let node = db.try_load(&mut window, page, u64::MAX)?.ok().filter(Node::is_leaf);
@@ -328,7 +329,7 @@ impl KeyRecordMerger {
         out: &mut HashingWriter<W>,
         progress: &dyn Progress,
     ) -> Result<()> {
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         for (first, page, is_reachable) in std::mem::take(&mut self.leaves) {
             progress.go_on().map_err(|source| Error::Source { source })?;
             self.flush(Some(first), out)?;

@@ -18,11 +18,11 @@ use super::spool::Spool;
 use crate::disk::pipe::Pipe;
 use crate::format::bolt::Db;
 use crate::format::facts::facts_and_key_bucket;
-use crate::format::mvcc::{KeyValue, RowKey, Sum, TakeRow};
+use crate::format::mvcc::{KeyValue, RowKey, RunningCrc, TakeRow};
 use crate::format::request::{Proposal, Request};
 use crate::format::wal::survey::{Damage, Survey, Tail};
-use crate::replay::{BucketRows, Moment, RowSource, replay};
-use crate::scan::rows::rows;
+use crate::replay::{BucketRows, ReplayTarget, RowSource, replay};
+use crate::scan::rows::for_each_row;
 use crate::{Error, Result};
 
 /// The maximum number of uncommitted revisions to compare with a backup.
@@ -176,7 +176,7 @@ impl Replay {
     /// # Errors
     /// Fails if the changes cannot be read.
     pub fn is_contradicted_by_changes(&self, changes: &mut dyn RowSource) -> Result<bool> {
-        let add = |sums: &mut BTreeMap<Revision, Sum>, row: RowKey, message: &[u8]| {
+        let add = |sums: &mut BTreeMap<Revision, RunningCrc>, row: RowKey, message: &[u8]| {
             if self.is_compared(row) {
                 sums.entry(row.main).or_default().feed_row(row, message);
             }
@@ -214,10 +214,10 @@ impl Replay {
         let compacted = Some(Revision(self.state.compacted)).filter(|compacted| {
             compacted.0 >= 0 && Some(*compacted) > self.base.facts().compact_revision
         });
-        let moment = Moment { at, compacted, snapshot: at, hashed: None };
+        let moment = ReplayTarget { at, compacted, snapshot: at, hashed: None };
         let mut changes = ReplayedChanges { state: &self.state, no_leases: BTreeMap::new() };
 
-        let (pipe, write) = Pipe::to(out);
+        let (pipe, write) = Pipe::new(out);
         let (replayed, written) = std::thread::scope(|scope| {
             let writer = scope.spawn(write);
             let replayed = replay(self.base.db(), &mut changes, moment, pipe, progress).map(drop);
@@ -333,7 +333,7 @@ impl Replay {
             }
             context.check_interrupt()
         };
-        rows(self.base.db(), self.base.key_bucket(), &mut |row| {
+        for_each_row(self.base.db(), self.base.key_bucket(), &mut |row| {
             record(row.at, &row.kv, RecordLocation::Base { sub: row.at.sub })
         })?;
         self.state.spool.scan(&mut |offset, row, message| {

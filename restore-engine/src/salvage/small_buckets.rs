@@ -7,7 +7,7 @@ use etcdr_schemas::ReadAt;
 
 use super::outcome::{ApplyError, ApplyResult};
 use crate::format::bolt::Db;
-use crate::format::bolt::page::MAX_KEY;
+use crate::format::bolt::page::MAX_KEY_BYTES;
 use crate::format::buckets;
 use crate::replay::BucketRows;
 
@@ -71,7 +71,7 @@ impl SmallBuckets {
     pub(super) fn put(&mut self, bucket: &'static [u8], key: &[u8], value: Vec<u8>) -> ApplyResult {
         let freed = self.get(bucket, key).map_or(0, |old| record_size(key, old));
         let bytes = self.bytes - freed + record_size(key, &value);
-        let is_valid_key = (1..=MAX_KEY as usize).contains(&key.len());
+        let is_valid_key = (1..=MAX_KEY_BYTES as usize).contains(&key.len());
         if bytes > MAX_TOTAL_BYTES || value.len() > MAX_VALUE_BYTES || !is_valid_key {
             return Err(MEMORY_LIMIT_ERROR);
         }

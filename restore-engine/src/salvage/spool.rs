@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::Revision;
 
 use crate::disk::outfile::OutFile;
-use crate::format::mvcc::{RowKey, Sum};
+use crate::format::mvcc::{RowKey, RunningCrc};
 use crate::{Error, Result};
 
 /// The size of a record header, which holds the revision, sub-revision, tombstone flag and message
@@ -26,7 +26,7 @@ pub(super) struct Spool {
     /// The newest records, which are not yet written to the file.
     buffer: Vec<u8>,
     max_buffer_bytes: usize,
-    sum: Sum,
+    sum: RunningCrc,
 }
 
 impl Spool {
@@ -37,12 +37,12 @@ impl Spool {
             file_bytes: 0,
             buffer: Vec::new(),
             max_buffer_bytes,
-            sum: Sum::default(),
+            sum: RunningCrc::default(),
         }
     }
 
     /// Returns the checksum of all records.
-    pub(super) const fn sum(&self) -> Sum {
+    pub(super) const fn sum(&self) -> RunningCrc {
         self.sum
     }
 
@@ -109,7 +109,7 @@ impl Spool {
             return Ok(Box::new(buffered));
         };
 
-        let mut file = File::open(file.now_at())?;
+        let mut file = File::open(file.current_path())?;
         file.seek(SeekFrom::Start(offset))?;
         Ok(Box::new(file.chain(buffered)))
     }

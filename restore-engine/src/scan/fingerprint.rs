@@ -15,7 +15,7 @@ use std::sync::{Mutex, PoisonError};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     /// The half of the hash that identifies the key within its shard.
-    pub(crate) slot: TableKey,
+    pub(crate) table_key: TableKey,
     /// The half of the hash whose top 6 bits select the shard.
     shard_bits: u64,
 }
@@ -29,20 +29,20 @@ pub(crate) const SHARD_COUNT: usize = 64;
 
 impl Fingerprint {
     /// Computes the fingerprint of an etcd key.
-    pub(crate) fn of(key: &[u8]) -> Self {
+    pub(crate) fn from_key(key: &[u8]) -> Self {
         let [slot, shard_bits] = sip128(key);
-        Self { slot: TableKey(slot.to_le_bytes()), shard_bits }
+        Self { table_key: TableKey(slot.to_le_bytes()), shard_bits }
     }
 
     /// Returns the bytes that a key table uses: the table key and the byte that selects the shard.
     pub(crate) fn to_bytes(self) -> [u8; 9] {
-        let [a, b, c, d, e, f, g, h] = self.slot.0;
+        let [a, b, c, d, e, f, g, h] = self.table_key.0;
         let [shard_byte, ..] = self.shard_bits.to_be_bytes();
         [a, b, c, d, e, f, g, h, shard_byte]
     }
 
     pub(crate) fn from_bytes([slot @ .., shard_byte]: [u8; 9]) -> Self {
-        Self { slot: TableKey(slot), shard_bits: u64::from(shard_byte) << 56 }
+        Self { table_key: TableKey(slot), shard_bits: u64::from(shard_byte) << 56 }
     }
 
     pub(crate) fn shard(self) -> usize {
@@ -52,7 +52,7 @@ impl Fingerprint {
 
 impl Hash for Fingerprint {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        self.slot.hash(state);
+        self.table_key.hash(state);
     }
 }
 
@@ -139,13 +139,13 @@ const HASH_MAP_INDEX_BITS: u32 = 24;
 
 /// A partition of the key space: the keys whose fingerprints match a pattern in their middle bits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Part {
+pub(crate) struct KeyPartition {
     /// The number of bits in the pattern.
     bits: u32,
     pattern: u64,
 }
 
-impl Part {
+impl KeyPartition {
     /// The partition that contains every key.
     pub(crate) const ALL: Self = Self { bits: 0, pattern: 0 };
 
@@ -167,7 +167,7 @@ impl Part {
     }
 
     /// Returns `true` if `key` belongs to this partition.
-    pub(crate) const fn holds(self, key: TableKey) -> bool {
+    pub(crate) const fn contains(self, key: TableKey) -> bool {
         (u64::from_le_bytes(key.0) >> HASH_MAP_INDEX_BITS) & ((1 << self.bits) - 1) == self.pattern
     }
 }
@@ -176,7 +176,7 @@ impl Part {
 ///
 /// The map is drained and refilled, because it counts the slots of removed entries as used and
 /// would double its memory instead of reusing them.
-pub(crate) fn thin<K, V, S>(map: &mut HashMap<K, V, S>, keep: impl Fn(&K) -> bool)
+pub(crate) fn retain_and_rehash<K, V, S>(map: &mut HashMap<K, V, S>, keep: impl Fn(&K) -> bool)
 where
     K: Eq + Hash,
     S: BuildHasher + Default,
@@ -312,13 +312,13 @@ mod tests {
 
         #[test]
         fn distinct_keys_have_distinct_fingerprints(a: Vec<u8>, b: Vec<u8>) {
-            let first = Fingerprint::of(&a);
-            let second = Fingerprint::of(&b);
+            let first = Fingerprint::from_key(&a);
+            let second = Fingerprint::from_key(&b);
 
             prop_assert_eq!(first == second, a == b);
-            prop_assert!(
-                a == b || (first.slot != second.slot && first.shard_bits != second.shard_bits)
-            );
+            let halves_differ =
+                first.table_key != second.table_key && first.shard_bits != second.shard_bits;
+            prop_assert!(a == b || halves_differ);
             prop_assert!(first.shard() < SHARD_COUNT);
         }
     }

@@ -13,14 +13,14 @@ use etcdr_schemas::{ReadAt, Revision};
 
 use super::fingerprint::Fingerprint;
 use super::key_hash::{KeyHasher, NEVER_COMPACTED, is_hashed};
-use super::keys::{KeyTracker, Marks, NoAnalyzer};
-use super::rows::{LeafRows, ReadFacts, ScanExtent, bad_row};
+use super::keys::{KeyTracker, MarkLimits, NoAnalyzer};
+use super::rows::{LeafRows, ReadFacts, ScanExtent, invalid_row_error};
 use crate::format::bolt::page::{LeafElement, Node};
-use crate::format::bolt::page_reader::{LeafVisitor, walk};
+use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, ScanBudget};
 use crate::format::buckets;
 use crate::format::facts::facts_and_key_bucket;
-use crate::format::mvcc::{RowKey, Sum, TakeRow, key_of};
+use crate::format::mvcc::{RowKey, RunningCrc, TakeRow, key_of};
 use crate::{Error, Result};
 
 /// The number of threads used by functions that have no `workers` parameter.
@@ -69,7 +69,7 @@ pub fn hash_kv_with<R: ReadAt>(
 ///
 /// # Errors
 /// Fails if the database is corrupt.
-pub fn former_hash_kv<R: ReadAt>(
+pub fn hash_kv_before_bump<R: ReadAt>(
     db: &Db<R>,
     at: Revision,
     compact_revision: i64,
@@ -93,7 +93,7 @@ pub fn live_keys<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<u64> {
 /// The totals over all records of the `key` bucket.
 pub(crate) struct KeyBucketTotals {
     /// The checksum of all records.
-    pub(crate) sum: Sum,
+    pub(crate) sum: RunningCrc,
     pub(crate) row_count: u64,
     /// The number of keys that are not deleted, including the empty key.
     pub(crate) live_keys: u64,
@@ -102,15 +102,15 @@ pub(crate) struct KeyBucketTotals {
 }
 
 /// The set of records in the `key` bucket that are the newest record of a live key.
-pub(crate) struct Newest(KeyHasher<NoAnalyzer>);
+pub(crate) struct NewestRows(KeyHasher<NoAnalyzer>);
 
-impl Newest {
+impl NewestRows {
     /// Scans the whole `key` bucket to find the newest record of each live key.
-    pub(crate) fn of<R: ReadAt>(db: &Db<R>, bucket: &Bucket) -> Result<Self> {
+    pub(crate) fn scan<R: ReadAt>(db: &Db<R>, bucket: &Bucket) -> Result<Self> {
         let revision = Revision(i64::MAX);
         let extent =
             ScanExtent { revision, compact_revision: NEVER_COMPACTED, reads_later_rows: false };
-        let marks = Marks { at: revision.0, marked: revision.0 };
+        let marks = MarkLimits { newest_as_of: revision.0, mark_up_to: revision.0 };
         KeyScan::with_marks(db, bucket, extent, DEFAULT_WORKERS, true, marks)
             .map(|scan| Self(scan.hasher))
     }
@@ -119,13 +119,13 @@ impl Newest {
     ///
     /// Each pass reads the `key` bucket, and then calls `read_changes` to visit the archived
     /// records that follow it, up to a given revision.
-    pub(crate) fn of_each<R: ReadAt>(
+    pub(crate) fn scan_each<R: ReadAt>(
         db: &Db<R>,
         bucket: &Bucket,
-        marks: &[Marks],
+        marks: &[MarkLimits],
         read_changes: &mut dyn FnMut(Revision, &mut TakeRow<'_>) -> Result<()>,
     ) -> Result<Vec<Self>> {
-        let Some(revision) = marks.iter().map(|marks| Revision(marks.at)).max() else {
+        let Some(revision) = marks.iter().map(|marks| Revision(marks.newest_as_of)).max() else {
             return Ok(Vec::new());
         };
         let extent =
@@ -133,7 +133,7 @@ impl Newest {
 
         // The tables share the memory budget of a single scan.
         let table_bytes = ScanBudget::from(DEFAULT_WORKERS).table / marks.len();
-        let new_set = |marks: &Marks| {
+        let new_set = |marks: &MarkLimits| {
             let keys = KeyTracker::new(NoAnalyzer, *marks, table_bytes, db.scratch_dir());
             Self(KeyHasher::new(keys, extent, DEFAULT_WORKERS))
         };
@@ -141,7 +141,7 @@ impl Newest {
 
         let visitor = LeafSummarizer { extent, tracks_keys: true };
         loop {
-            walk(db, bucket, DEFAULT_WORKERS, &visitor, &mut |mut leaves| {
+            walk_leaves(db, bucket, DEFAULT_WORKERS, &visitor, &mut |mut leaves| {
                 let flow = check_leaves(&mut leaves)?;
                 Self::add_leaves(&mut sets, &leaves)?;
                 Ok(flow)
@@ -155,9 +155,9 @@ impl Newest {
                     return Ok(());
                 }
                 let key = key_of(message).ok_or_else(|| {
-                    bad_row(&row.encode(), "the value is not a valid KeyValue message")
+                    invalid_row_error(&row.encode(), "the value is not a valid KeyValue message")
                 })?;
-                batch.push(row, Fingerprint::of(key), ());
+                batch.push(row, Fingerprint::from_key(key), ());
                 if batch.rows.len() >= CHANGE_BATCH_ROWS {
                     Self::add_leaves(&mut sets, &[(0, std::mem::take(&mut batch))])?;
                 }
@@ -178,7 +178,7 @@ impl Newest {
     }
 
     /// Returns `true` if at least one key is live.
-    pub(crate) fn any(&self) -> bool {
+    pub(crate) fn has_live_keys(&self) -> bool {
         self.0.live_key_count() > 0
     }
 
@@ -189,28 +189,32 @@ impl Newest {
 }
 
 /// Computes HashKV incrementally from records that arrive in revision order.
-pub(crate) struct PassingHash {
+pub(crate) struct StreamingHashKv {
     extent: ScanExtent,
     /// The newest record of each live key, or `None` if no record is treated as superseded.
-    newest: Option<Newest>,
-    sum: Sum,
+    newest: Option<NewestRows>,
+    sum: RunningCrc,
 }
 
-impl PassingHash {
+impl StreamingHashKv {
     /// Returns the limits of the scan that must find the newest records before hashing starts, or
     /// `None` if there was no compaction and no scan is needed.
-    pub(crate) fn marks(revision: Revision, compact_revision: i64) -> Option<Marks> {
+    pub(crate) fn required_marks(revision: Revision, compact_revision: i64) -> Option<MarkLimits> {
         (compact_revision != NEVER_COMPACTED)
-            .then_some(Marks { at: revision.0, marked: compact_revision })
+            .then_some(MarkLimits { newest_as_of: revision.0, mark_up_to: compact_revision })
     }
 
     /// Starts a hash at `revision`. `newest` is the result of a scan with the limits from
-    /// [`PassingHash::marks`].
-    pub(crate) fn new(revision: Revision, compact_revision: i64, newest: Option<Newest>) -> Self {
-        let mut sum = Sum::default();
+    /// [`StreamingHashKv::required_marks`].
+    pub(crate) fn new(
+        revision: Revision,
+        compact_revision: i64,
+        newest: Option<NewestRows>,
+    ) -> Self {
+        let mut sum = RunningCrc::default();
         sum.feed(buckets::KEY);
 
-        let newest = newest.filter(Newest::any);
+        let newest = newest.filter(NewestRows::has_live_keys);
         Self {
             extent: ScanExtent { revision, compact_revision, reads_later_rows: false },
             newest,
@@ -219,7 +223,7 @@ impl PassingHash {
     }
 
     /// Adds the record at the zero-based `index` to the hash, unless HashKV excludes it.
-    pub(crate) fn row(&mut self, index: u32, row: RowKey, message: &[u8]) {
+    pub(crate) fn add_row(&mut self, index: u32, row: RowKey, message: &[u8]) {
         let is_superseded = || self.newest.as_ref().is_some_and(|newest| !newest.is_newest(index));
         if is_hashed(self.extent, row, is_superseded) {
             self.sum.feed_row(row, message);
@@ -241,7 +245,7 @@ pub(crate) fn scan_key_bucket<R: ReadAt>(
     let revision = Revision(i64::MAX);
     let extent =
         ScanExtent { revision, compact_revision: NEVER_COMPACTED, reads_later_rows: false };
-    let marks = Marks { at: revision.0, marked: NEVER_COMPACTED };
+    let marks = MarkLimits { newest_as_of: revision.0, mark_up_to: NEVER_COMPACTED };
     let KeyScan { hasher, .. } = KeyScan::with_marks(db, bucket, extent, workers, true, marks)?;
 
     Ok(KeyBucketTotals {
@@ -318,7 +322,8 @@ impl KeyScan {
         workers: usize,
         tracks_keys: bool,
     ) -> Result<Self> {
-        let marks = Marks { at: range.revision.0, marked: range.compact_revision };
+        let marks =
+            MarkLimits { newest_as_of: range.revision.0, mark_up_to: range.compact_revision };
         Self::with_marks(db, &range.bucket, range.extent(), workers, tracks_keys, marks)
     }
 
@@ -330,7 +335,7 @@ impl KeyScan {
         extent: ScanExtent,
         workers: usize,
         tracks_keys: bool,
-        marks: Marks,
+        marks: MarkLimits,
     ) -> Result<Self> {
         let visitor = LeafSummarizer { extent, tracks_keys };
         let keys =
@@ -339,7 +344,7 @@ impl KeyScan {
         let mut scan = Self { empty_key_is_live: false, hasher };
 
         loop {
-            walk(db, bucket, workers, &visitor, &mut |leaves| scan.add_leaves(leaves))?;
+            walk_leaves(db, bucket, workers, &visitor, &mut |leaves| scan.add_leaves(leaves))?;
             if !scan.hasher.end_pass()? {
                 return Ok(scan);
             }
@@ -349,7 +354,7 @@ impl KeyScan {
     fn add_leaves(&mut self, mut leaves: Vec<(u64, LeafRows<()>)>) -> Result<ControlFlow<()>> {
         let flow = check_leaves(&mut leaves)?;
 
-        let empty_key = Fingerprint::of(b"");
+        let empty_key = Fingerprint::from_key(b"");
         let rows = leaves.iter().flat_map(|(_, leaf)| &leaf.rows);
         for row in rows.filter(|row| row.fingerprint == empty_key) {
             self.empty_key_is_live = !row.tombstone;
@@ -398,12 +403,13 @@ impl LeafVisitor for LeafSummarizer {
     type ThreadCache = ();
     type Out = LeafRows<()>;
 
-    fn leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
+    fn visit_leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
         let page_error = |problem| Error::Page { page, offset: 0, problem };
         let mut read_fingerprint = |_: RowKey, element: &LeafElement<'_>| {
-            let key = key_of(element.value)
-                .ok_or_else(|| bad_row(element.key, "the value is not a valid KeyValue message"))?;
-            Ok((Fingerprint::of(key), ()))
+            let key = key_of(element.value).ok_or_else(|| {
+                invalid_row_error(element.key, "the value is not a valid KeyValue message")
+            })?;
+            Ok((Fingerprint::from_key(key), ()))
         };
         let read_facts: Option<ReadFacts<'_, ()>> =
             if self.tracks_keys { Some(&mut read_fingerprint) } else { None };

@@ -2,15 +2,15 @@
 
 use std::ops::ControlFlow;
 
-use etcdr_schemas::{Hidden, ReadAt};
+use etcdr_schemas::{NoProgress, ReadAt};
 
 use super::keys::{KeyTracker, RowAnalyzer};
-use super::rows::{LeafRows, ScanExtent, bad_row, check_row_order};
+use super::rows::{LeafRows, ScanExtent, check_row_order, invalid_row_error};
 use crate::format::bolt::page::{LeafElement, Node};
-use crate::format::bolt::page_reader::{LeafVisitor, PageReader, walk};
+use crate::format::bolt::page_reader::{LeafVisitor, PageReader, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Problem, Root};
 use crate::format::buckets;
-use crate::format::mvcc::{Combine, RowKey, Sum};
+use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc};
 use crate::{Error, Result};
 
 /// The compact revision that etcd reports for a database that has never been compacted.
@@ -43,8 +43,8 @@ impl LeafSum {
         })
     }
 
-    const fn sum(self) -> Sum {
-        Sum::new(self.crc, self.len as u64)
+    const fn sum(self) -> RunningCrc {
+        RunningCrc::new(self.crc, self.len as u64)
     }
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct KeyHasher<A: RowAnalyzer> {
     keys: KeyTracker<A>,
     extent: ScanExtent,
     workers: usize,
-    combine: Combine,
+    combine: CrcCombiner,
     is_first_pass: bool,
     /// The last record seen so far in the current pass.
     last_row_in_pass: Option<RowKey>,
@@ -88,9 +88,9 @@ pub(crate) struct KeyHasher<A: RowAnalyzer> {
     /// The number of records at or below the compact revision.
     compacted_rows: u64,
     /// The checksum of the leaves that lie entirely after the compact revision.
-    tail_sum: Sum,
+    tail_sum: RunningCrc,
     /// The checksum of all leaves.
-    total_sum: Sum,
+    total_sum: RunningCrc,
 }
 
 impl<A: RowAnalyzer> KeyHasher<A> {
@@ -99,15 +99,15 @@ impl<A: RowAnalyzer> KeyHasher<A> {
             keys,
             extent,
             workers,
-            combine: Combine::new(),
+            combine: CrcCombiner::new(),
             is_first_pass: true,
             last_row_in_pass: None,
             row_count: 0,
             final_row: None,
             compacted_leaves: Some(LeafSums::default()),
             compacted_rows: 0,
-            tail_sum: Sum::default(),
-            total_sum: Sum::default(),
+            tail_sum: RunningCrc::default(),
+            total_sum: RunningCrc::default(),
         }
     }
 
@@ -174,12 +174,12 @@ impl<A: RowAnalyzer> KeyHasher<A> {
     }
 
     /// Returns the checksum of all records in the scan extent, including superseded ones.
-    pub(crate) const fn total_sum(&self) -> Sum {
+    pub(crate) const fn total_sum(&self) -> RunningCrc {
         self.total_sum
     }
 
     /// Returns `true` if the record at `index` is the newest record of a live key. The result is
-    /// only valid for records up to the revision [`Marks::marked`](super::keys::Marks::marked).
+    /// only valid for records up to the revision [`Marks::mark_up_to`](super::keys::Marks::marked).
     pub(crate) fn is_newest(&self, index: u32) -> bool {
         self.keys.is_newest(index)
     }
@@ -190,7 +190,7 @@ impl<A: RowAnalyzer> KeyHasher<A> {
 
     /// Computes HashKV after the last pass. Leaves with superseded records are read again.
     pub(crate) fn compute_hash<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<u32> {
-        let mut sum = Sum::default();
+        let mut sum = RunningCrc::default();
         sum.feed(buckets::KEY);
 
         if self.compacted_rows > 0 {
@@ -234,7 +234,7 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
 
     /// Combines the stored leaf checksums. Only leaves that may contain excluded records are read
     /// again.
-    fn sum_from_stored<R: ReadAt>(&self, db: &Db<R>, leaves: &LeafSums) -> Result<Sum> {
+    fn sum_from_stored<R: ReadAt>(&self, db: &Db<R>, leaves: &LeafSums) -> Result<RunningCrc> {
         let mut leaves_to_reread = Vec::new();
         let mut first_index = 0u32;
         for leaf in leaves.iter() {
@@ -248,7 +248,7 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
         }
 
         let mut filtered_sums = self.reread_leaves(db, &leaves_to_reread)?.into_iter().peekable();
-        let mut total = Sum::default();
+        let mut total = RunningCrc::default();
         for leaf in leaves.iter() {
             let filtered = filtered_sums.next_if(|(page, _)| *page == u64::from(leaf.page));
             let sum = filtered.map_or(leaf.sum(), |(_, sum)| sum);
@@ -263,8 +263,8 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
         &self,
         db: &Db<R>,
         leaves: &[(u64, u32)],
-    ) -> Result<Vec<(u64, Sum)>> {
-        let reader = PageReader::new(db, self.hasher.workers, &Hidden);
+    ) -> Result<Vec<(u64, RunningCrc)>> {
+        let reader = PageReader::new(db, self.hasher.workers, &NoProgress);
         let pages: Vec<u64> = leaves.iter().map(|(page, _)| *page).collect();
 
         let mut sums = Vec::with_capacity(pages.len());
@@ -278,7 +278,7 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
 
             for (page, result) in remaining.iter().zip(results.values) {
                 let sum =
-                    result.and_then(|sum| sum).map_err(|problem| db.damaged(*page, problem))?;
+                    result.and_then(|sum| sum).map_err(|problem| db.page_error(*page, problem))?;
                 sums.push((*page, sum));
             }
         }
@@ -286,8 +286,8 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
     }
 
     /// Computes the checksum of the records in one leaf that HashKV includes.
-    fn sum_leaf(&self, first_index: u32, node: &Node<'_>) -> Result<Sum, Problem> {
-        let mut sum = Sum::default();
+    fn sum_leaf(&self, first_index: u32, node: &Node<'_>) -> Result<RunningCrc, Problem> {
+        let mut sum = RunningCrc::default();
         for (position, element) in (0u16..).zip(node.rows()) {
             let element = element?;
             let row = RowKey::parse(element.key).ok_or(Problem::Revision(position))?;
@@ -301,11 +301,11 @@ impl<A: RowAnalyzer> RowFilter<'_, A> {
 
     /// Reads every leaf with records at or below the compact revision again, and returns their
     /// filtered checksum.
-    fn sum_by_rescanning<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<Sum> {
+    fn sum_by_rescanning<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<RunningCrc> {
         let mut index = 0u32;
-        let mut total = Sum::default();
+        let mut total = RunningCrc::default();
 
-        walk(db, bucket, self.hasher.workers, &RowSumVisitor, &mut |leaves| {
+        walk_leaves(db, bucket, self.hasher.workers, &RowSumVisitor, &mut |leaves| {
             for (_, rows) in leaves {
                 let rows = rows?;
                 // The remaining leaves are already included in `tail_sum`.
@@ -335,22 +335,23 @@ struct RowSumVisitor;
 
 impl LeafVisitor for RowSumVisitor {
     type ThreadCache = ();
-    type Out = Result<Vec<(RowKey, Sum)>>;
+    type Out = Result<Vec<(RowKey, RunningCrc)>>;
 
-    fn leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
+    fn visit_leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
         let sum_row = |element: Result<LeafElement<'_>, Problem>| {
             let element = element.map_err(|problem| Error::Page { page, offset: 0, problem })?;
             let key = RowKey::parse(element.key)
-                .ok_or_else(|| bad_row(element.key, "the key is not a valid revision"))?;
+                .ok_or_else(|| invalid_row_error(element.key, "the key is not a valid revision"))?;
 
-            let mut sum = Sum::default();
+            let mut sum = RunningCrc::default();
             sum.feed(element.key);
             sum.feed(element.value);
             Ok((key, sum))
         };
 
         let rows: Result<Vec<_>> = node.rows().map(sum_row).collect();
-        let heap_bytes = rows.as_ref().map_or(0, |rows| rows.len() * size_of::<(RowKey, Sum)>());
+        let heap_bytes =
+            rows.as_ref().map_or(0, |rows| rows.len() * size_of::<(RowKey, RunningCrc)>());
         (rows, heap_bytes)
     }
 }

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use etcdr_schemas::ReadAt as _;
 use prost::encoding::encode_varint;
 
-use super::fingerprint::{Part, SHARD_COUNT};
+use super::fingerprint::{KeyPartition, SHARD_COUNT};
 use super::table::{ENTRY_BYTES, LastRowTable, RowFacts, decode_varints};
-use crate::disk::scratch::Scratch;
-use crate::format::bolt::page_reader::on_threads;
+use crate::disk::scratch::ScratchFile;
+use crate::format::bolt::page_reader::run_on_threads;
 use crate::{Error, Result};
 
 pub(crate) use super::table::{LastRow, RowSummary};
@@ -84,23 +84,23 @@ impl RowAnalyzer for NoAnalyzer {
 
 /// The revision limits that determine which records a scan marks as the newest of their key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Marks {
+pub(crate) struct MarkLimits {
     /// The revision as of which a record must be the newest of its key in order to be marked.
-    pub(crate) at: i64,
+    pub(crate) newest_as_of: i64,
     /// The highest revision of a record that can be marked as the newest of its key.
-    pub(crate) marked: i64,
+    pub(crate) mark_up_to: i64,
 }
 
 /// A sharded table that tracks the last record of every key and passes the records to an analyzer.
 pub(crate) struct KeyTracker<A: RowAnalyzer> {
     analyzer: A,
-    marks: Marks,
+    marks: MarkLimits,
     /// The maximum number of table slots per shard.
     capacity: usize,
     shards: Vec<Shard<A>>,
     /// One bit per record, which is set if the record is the newest of a live key.
     newest_bits: Vec<AtomicU64>,
-    scratch: Scratch,
+    scratch: ScratchFile,
     /// The index of the next record in the current pass.
     next_index: u32,
 }
@@ -109,9 +109,9 @@ pub(crate) struct KeyTracker<A: RowAnalyzer> {
 struct Shard<A: RowAnalyzer> {
     table: LastRowTable<A::Facts>,
     /// The partition of keys handled in the current pass, or `None` if all keys are done.
-    part: Option<Part>,
+    part: Option<KeyPartition>,
     /// The partitions of keys left for later passes.
-    deferred_parts: Vec<Part>,
+    deferred_parts: Vec<KeyPartition>,
     /// The records of the current pass that have not been inserted into the table yet.
     backlog: Option<Backlog>,
     /// Whether a write to the scratch file failed for lack of space.
@@ -139,20 +139,25 @@ impl<A: RowAnalyzer> KeyTracker<A> {
     /// Creates a tracker whose shards use at most `max_table_bytes` of memory in total.
     pub(crate) fn new(
         analyzer: A,
-        marks: Marks,
+        marks: MarkLimits,
         max_table_bytes: usize,
         scratch_dir: Option<&Path>,
     ) -> Self {
         // A hash map grows when it is 7/8 full, so the capacity stays just below that.
         let slots = max_table_bytes / SHARD_COUNT / ENTRY_BYTES;
         let capacity = (1usize << slots.max(16).ilog2()) / 8 * 7 - 1;
-        Self::with_capacity(analyzer, marks, capacity, Scratch::new(scratch_dir))
+        Self::with_capacity(analyzer, marks, capacity, ScratchFile::new(scratch_dir))
     }
 
-    fn with_capacity(analyzer: A, marks: Marks, capacity: usize, scratch: Scratch) -> Self {
+    fn with_capacity(
+        analyzer: A,
+        marks: MarkLimits,
+        capacity: usize,
+        scratch: ScratchFile,
+    ) -> Self {
         let new_shard = |_| Shard {
             table: LastRowTable::default(),
-            part: Some(Part::ALL),
+            part: Some(KeyPartition::ALL),
             deferred_parts: Vec::new(),
             backlog: None,
             is_scratch_full: false,
@@ -203,7 +208,7 @@ impl<A: RowAnalyzer> KeyTracker<A> {
                 .dispatch_rows(shards, group_index * shards_per_thread, row_lists, first_index)
                 .map(|()| Vec::new())
         };
-        on_threads(threads, &process_group).map(|_| ())
+        run_on_threads(threads, &process_group).map(|_| ())
     }
 
     /// Ends a pass over all records. Returns `true` if another pass is needed.
@@ -234,7 +239,7 @@ impl<A: RowAnalyzer> KeyTracker<A> {
     }
 
     /// Returns `true` if the record at `index` is the newest of its key and is not a tombstone. The
-    /// result is only valid for records up to the revision [`Marks::marked`].
+    /// result is only valid for records up to the revision [`MarkLimits::mark_up_to`].
     pub(crate) fn is_newest(&self, index: u32) -> bool {
         locate_bit(&self.newest_bits, index)
             .is_some_and(|(word, mask)| word.load(Relaxed) & mask != 0)
@@ -259,10 +264,10 @@ fn locate_bit(words: &[AtomicU64], index: u32) -> Option<(&AtomicU64, u64)> {
 /// The parts of a [`KeyTracker`] that all shards share.
 struct ShardContext<'a, A> {
     analyzer: &'a A,
-    marks: Marks,
+    marks: MarkLimits,
     capacity: usize,
     newest_bits: &'a [AtomicU64],
-    scratch: &'a Scratch,
+    scratch: &'a ScratchFile,
 }
 
 impl<A: RowAnalyzer> ShardContext<'_, A> {
@@ -294,7 +299,7 @@ impl<A: RowAnalyzer> Shard<A> {
         index: u32,
         row: &RowSummary<A::Facts>,
     ) -> Result<()> {
-        if !self.part.is_some_and(|part| part.holds(row.fingerprint.slot)) {
+        if !self.part.is_some_and(|part| part.contains(row.fingerprint.table_key)) {
             return Ok(());
         }
 
@@ -327,7 +332,7 @@ impl<A: RowAnalyzer> Shard<A> {
         for (offset, len) in blocks {
             block.resize(len, 0);
             let result = context.scratch.read_exact_at(&mut block, offset);
-            result.map_err(|source| context.scratch.unreadable(source))?;
+            result.map_err(|source| context.scratch.read_error(source))?;
             self.insert_encoded(context, &block)?;
         }
         self.insert_encoded(context, &buffer)
@@ -337,7 +342,7 @@ impl<A: RowAnalyzer> Shard<A> {
         while !bytes.is_empty() {
             let index = decode_varints(&mut bytes).and_then(|[index]| index.try_into().ok());
             let corrupt_scratch_error =
-                || context.scratch.unreadable(io::ErrorKind::InvalidData.into());
+                || context.scratch.read_error(io::ErrorKind::InvalidData.into());
             let (index, row) =
                 index.zip(RowSummary::decode(0, &mut bytes)).ok_or_else(corrupt_scratch_error)?;
             self.insert(context, index, &row)?;
@@ -352,15 +357,15 @@ impl<A: RowAnalyzer> Shard<A> {
         index: u32,
         row: &RowSummary<A::Facts>,
     ) -> Result<()> {
-        let Some(part) = self.part.filter(|part| part.holds(row.fingerprint.slot)) else {
+        let Some(part) = self.part.filter(|part| part.contains(row.fingerprint.table_key)) else {
             return Ok(());
         };
 
         let RowSummary { main, sub, tombstone, facts, .. } = *row;
         let last = LastRow { main, sub, index, tombstone, facts };
-        let previous = self.table.insert(row.fingerprint.slot, last);
+        let previous = self.table.insert(row.fingerprint.table_key, last);
 
-        let revision = context.marks.at;
+        let revision = context.marks.newest_as_of;
         if let Some(previous) =
             previous.filter(|previous| previous.main <= revision && main > revision)
         {
@@ -375,7 +380,11 @@ impl<A: RowAnalyzer> Shard<A> {
     }
 
     /// Defers half of the keys to a later pass, repeatedly, until the remaining keys fit.
-    fn defer_excess_keys(&mut self, mut part: Part, context: &ShardContext<'_, A>) -> Result<()> {
+    fn defer_excess_keys(
+        &mut self,
+        mut part: KeyPartition,
+        context: &ShardContext<'_, A>,
+    ) -> Result<()> {
         while self.table.used_slots() > context.capacity {
             let limit_error = Error::Limit { what: "keys in a database", limit: 1 << 50 };
             self.deferred_parts.push(part.halve().ok_or(limit_error)?);
@@ -392,7 +401,7 @@ impl<A: RowAnalyzer> Shard<A> {
         Ok(())
     }
 
-    fn end_pass(&mut self, analyzer: &A, marks: Marks, newest_bits: &[AtomicU64]) {
+    fn end_pass(&mut self, analyzer: &A, marks: MarkLimits, newest_bits: &[AtomicU64]) {
         if self.part.is_none() {
             return;
         }
@@ -408,7 +417,7 @@ impl<A: RowAnalyzer> Shard<A> {
         }
 
         for last in std::mem::take(&mut self.table).drain() {
-            if last.main <= marks.at {
+            if last.main <= marks.newest_as_of {
                 self.live_keys += mark_newest(&last, marks, newest_bits);
             }
             analyzer.finish_key(&mut self.tally, &last);
@@ -422,12 +431,12 @@ impl<A: RowAnalyzer> Shard<A> {
 }
 
 /// Marks a record as the newest of its key. Returns 1 if the key is live, and 0 for a tombstone.
-fn mark_newest<F>(row: &LastRow<F>, marks: Marks, newest_bits: &[AtomicU64]) -> u64 {
+fn mark_newest<F>(row: &LastRow<F>, marks: MarkLimits, newest_bits: &[AtomicU64]) -> u64 {
     if row.tombstone {
         return 0;
     }
 
-    if row.main <= marks.marked
+    if row.main <= marks.mark_up_to
         && let Some((word, mask)) = locate_bit(newest_bits, row.index)
     {
         word.fetch_or(mask, Relaxed);
@@ -442,7 +451,7 @@ mod tests {
     use super::super::fingerprint::Fingerprint;
     use super::super::table::NumericFacts;
     use super::*;
-    use crate::disk::scratch::tests::on_disk;
+    use crate::disk::scratch::tests::disk_backed_tempdir;
     use proptest::prelude::*;
 
     impl RowFacts for u8 {
@@ -499,7 +508,7 @@ mod tests {
     fn many_keys_need_one_pass_if_scratch_space_suffices() {
         const KEYS: u32 = 100_000;
         let new_row = |number: u32| RowSummary {
-            fingerprint: Fingerprint::of(&(number % KEYS).to_be_bytes()),
+            fingerprint: Fingerprint::from_key(&(number % KEYS).to_be_bytes()),
             main: number.into(),
             sub: 0,
             tombstone: number.is_multiple_of(7),
@@ -507,15 +516,15 @@ mod tests {
         };
         let rows: Vec<_> = (0..3 * KEYS).map(new_row).collect();
         let is_live = |number: u32| number >= 2 * KEYS && !number.is_multiple_of(7);
-        let dir = on_disk();
-        let marks = Marks { at: i64::MAX, marked: i64::MAX };
+        let dir = disk_backed_tempdir();
+        let marks = MarkLimits { newest_as_of: i64::MAX, mark_up_to: i64::MAX };
 
         // Each case has the shard capacity, the scratch space in bytes, and whether one pass
         // suffices.
         let cases =
             [(500, u64::MAX, true), (500, 3 << 20, false), (500, 0, false), (30, u64::MAX, false)];
         for (capacity, scratch_bytes, is_single_pass) in cases {
-            let scratch = Scratch::with_room(dir.path(), scratch_bytes);
+            let scratch = ScratchFile::with_max_bytes(dir.path(), scratch_bytes);
             let mut keys = KeyTracker::with_capacity(
                 CountingAnalyzer { silent: false },
                 marks,
@@ -552,15 +561,15 @@ mod tests {
             spills: bool,
         ) {
             let rows: Vec<_> = (1..).zip(&rows).map(|(main, (key, tombstone))| RowSummary {
-                fingerprint: Fingerprint::of(&[*key]),
+                fingerprint: Fingerprint::from_key(&[*key]),
                 main,
                 sub: 0,
                 tombstone: *tombstone,
                 facts: *key,
             }).collect();
-            let marks = Marks { at: revision, marked: revision };
-            let dir = on_disk();
-            let scratch = Scratch::new(spills.then(|| dir.path()));
+            let marks = MarkLimits { newest_as_of: revision, mark_up_to: revision };
+            let dir = disk_backed_tempdir();
+            let scratch = ScratchFile::new(spills.then(|| dir.path()));
             let analyzer = CountingAnalyzer { silent };
             let mut keys = KeyTracker::with_capacity(analyzer, marks, capacity, scratch);
 

@@ -7,10 +7,10 @@ use etcdr_schemas::{ReadAt, Revision};
 use super::fingerprint::Fingerprint;
 use super::keys::RowSummary;
 use crate::format::bolt::page::{LeafElement, Node};
-use crate::format::bolt::page_reader::{LeafVisitor, walk};
+use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Problem};
 use crate::format::buckets;
-use crate::format::mvcc::{KeyValue, RowKey, Sum};
+use crate::format::mvcc::{KeyValue, RowKey, RunningCrc};
 use crate::{Error, Result};
 
 /// An MVCC record of the `key` bucket, borrowed from a page.
@@ -40,7 +40,7 @@ struct RowParser {
 
 impl RowParser {
     fn parse<'a>(&mut self, raw: &'a [u8], message: &'a [u8]) -> Result<Row<'a>> {
-        let invalid = |problem| bad_row(raw, problem);
+        let invalid = |problem| invalid_row_error(raw, problem);
         let at = RowKey::parse(raw).ok_or_else(|| invalid("the key is not a valid revision"))?;
         check_row_order(self.previous.replace(at), at)?;
         let kv = KeyValue::parse(message)
@@ -56,7 +56,7 @@ impl RowParser {
 
 /// Calls `visit` for every record. Pages are read one at a time in revision order, so this needs
 /// almost no memory.
-pub(crate) fn rows<R: ReadAt>(
+pub(crate) fn for_each_row<R: ReadAt>(
     db: &Db<R>,
     key_bucket: &Bucket,
     visit: &mut dyn FnMut(Row<'_>) -> Result<()>,
@@ -79,9 +79,9 @@ pub(crate) fn for_each_row_parallel<R: ReadAt>(
     visit: &mut VisitRow<'_>,
 ) -> Result<()> {
     let mut parser = RowParser::default();
-    walk(db, key_bucket, workers, &LeafCopier, &mut |leaves| {
+    walk_leaves(db, key_bucket, workers, &LeafCopier, &mut |leaves| {
         for (page, copy) in leaves {
-            let page_error = |problem| db.damaged(page, problem);
+            let page_error = |problem| db.page_error(page, problem);
             for element in Node::parse(&copy).map_err(page_error)?.rows() {
                 let element = element.map_err(page_error)?;
                 if visit(parser.parse(element.key, element.value)?)?.is_break() {
@@ -100,7 +100,7 @@ impl LeafVisitor for LeafCopier {
     type ThreadCache = ();
     type Out = Vec<u8>;
 
-    fn leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Vec<u8>, usize) {
+    fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Vec<u8>, usize) {
         let copy = node.bytes().to_vec();
         let heap_bytes = copy.len();
         (copy, heap_bytes)
@@ -127,7 +127,7 @@ pub(crate) struct LeafRows<F> {
     /// The revisions of the first and last record that were read.
     pub(crate) first_and_last: Option<(RowKey, RowKey)>,
     /// The checksum of the records up to the revision of the scan.
-    pub(crate) sum: Sum,
+    pub(crate) sum: RunningCrc,
     /// The number of records at or below the compact revision.
     pub(crate) compacted_rows: u32,
     /// Whether the leaf has records after the revision of the scan.
@@ -146,7 +146,7 @@ impl<F> Default for LeafRows<F> {
         Self {
             rows: Vec::new(),
             first_and_last: None,
-            sum: Sum::default(),
+            sum: RunningCrc::default(),
             compacted_rows: 0,
             has_later_rows: false,
             error: None,
@@ -205,8 +205,8 @@ impl<F> LeafRows<F> {
         element: &LeafElement<'_>,
     ) -> Result<Option<RowKey>> {
         let raw = element.key;
-        let key =
-            RowKey::parse(raw).ok_or_else(|| bad_row(raw, "the key is not a valid revision"))?;
+        let key = RowKey::parse(raw)
+            .ok_or_else(|| invalid_row_error(raw, "the key is not a valid revision"))?;
         check_row_order(self.first_and_last.map(|(_, last)| last), key)?;
 
         if key.main > extent.revision {
@@ -236,14 +236,14 @@ pub(crate) fn check_row_order(previous: Option<RowKey>, key: RowKey) -> Result<(
     let revision = |key: RowKey| (key.main, key.sub);
     match previous {
         Some(previous) if revision(key) <= revision(previous) => {
-            Err(bad_row(&key.encode(), "the key is out of order"))
+            Err(invalid_row_error(&key.encode(), "the key is out of order"))
         }
         _ => Ok(()),
     }
 }
 
 /// Builds the error for an invalid record of the `key` bucket, given its bbolt key.
-pub(crate) fn bad_row(raw: &[u8], problem: &'static str) -> Error {
+pub(crate) fn invalid_row_error(raw: &[u8], problem: &'static str) -> Error {
     let key = raw.iter().take(32).map(|byte| format!("{byte:02x}")).collect();
     Error::Row { bucket: buckets::display(buckets::KEY), key, problem }
 }

@@ -11,10 +11,10 @@ use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ReadAt, Revision};
 
 use crate::format::bolt::page::Node;
-use crate::format::bolt::page_reader::{LeafVisitor, walk};
+use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, ScanBudget};
 use crate::format::buckets;
-use crate::format::facts::no_key;
+use crate::format::facts::missing_key_bucket_error;
 use crate::format::mvcc::{KeyValue, RowKey, TakeRow};
 use crate::{Error, Result};
 
@@ -63,7 +63,7 @@ impl<R: ReadAt> Rows<R> {
     /// Fails if `source` is not an etcd database, or if its first pages are corrupt.
     pub fn open(source: R, changes: Option<Changes>, workers: usize) -> Result<Self> {
         let db = Db::open(source)?;
-        let bucket = db.bucket(buckets::KEY)?.ok_or_else(no_key)?;
+        let bucket = db.bucket(buckets::KEY)?.ok_or_else(missing_key_bucket_error)?;
         Ok(Self { db, bucket, workers, changes })
     }
 
@@ -83,23 +83,29 @@ impl<R: ReadAt> Rows<R> {
         let mut unread = Vec::<UnreadRevisions>::new();
         let mut last_read = Revision(1);
 
-        walk(&self.db, &self.bucket, budget, &SelectionVisitor { choose, up_to }, &mut |leaves| {
-            for (_, leaf) in leaves {
-                let is_full = unread.len() == MAX_UNREAD_RANGES;
-                match (leaf, unread.last_mut()) {
-                    (Some(SelectedRows { rows, revision_range }), range) => {
-                        if let Some(range) = range {
-                            range.last.get_or_insert(revision_range.0);
+        walk_leaves(
+            &self.db,
+            &self.bucket,
+            budget,
+            &SelectionVisitor { choose, up_to },
+            &mut |leaves| {
+                for (_, leaf) in leaves {
+                    let is_full = unread.len() == MAX_UNREAD_RANGES;
+                    match (leaf, unread.last_mut()) {
+                        (Some(SelectedRows { rows, revision_range }), range) => {
+                            if let Some(range) = range {
+                                range.last.get_or_insert(revision_range.0);
+                            }
+                            last_read = revision_range.1;
+                            rows.into_iter().for_each(&mut *take);
                         }
-                        last_read = revision_range.1;
-                        rows.into_iter().for_each(&mut *take);
+                        (None, Some(range)) if is_full || range.last.is_none() => range.last = None,
+                        (None, _) => unread.push(UnreadRevisions { first: last_read, last: None }),
                     }
-                    (None, Some(range)) if is_full || range.last.is_none() => range.last = None,
-                    (None, _) => unread.push(UnreadRevisions { first: last_read, last: None }),
                 }
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
 
         if let Some(Changes { source, after, .. }) = &self.changes {
             source(up_to, &mut |row_key, message| {
@@ -164,7 +170,7 @@ impl<T: Send> LeafVisitor for SelectionVisitor<'_, T> {
     type ThreadCache = ();
     type Out = Option<SelectedRows<T>>;
 
-    fn leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Self::Out, usize) {
+    fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Self::Out, usize) {
         let mut rows = Vec::new();
         let mut revision_range = None;
         let mut heap_bytes = 0;
@@ -192,11 +198,11 @@ impl<T: Send> LeafVisitor for SelectionVisitor<'_, T> {
         (Some(SelectedRows { rows, revision_range }), heap_bytes)
     }
 
-    fn damaged(&self) -> Option<Self::Out> {
+    fn corrupt_page_substitute(&self) -> Option<Self::Out> {
         Some(None)
     }
 
-    fn preload(&self) -> usize {
+    fn preload_bytes(&self) -> usize {
         MAX_PRELOAD_BYTES
     }
 }

@@ -10,7 +10,7 @@ use std::hash::BuildHasherDefault;
 
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::fingerprint::{Fingerprint, IdentityHasher, Part, TableKey, thin};
+use super::fingerprint::{Fingerprint, IdentityHasher, KeyPartition, TableKey, retain_and_rehash};
 
 /// The number of table slots that an unpacked record counts as.
 const UNPACKED_ROW_SLOTS: usize = 3;
@@ -263,9 +263,9 @@ impl<F: RowFacts> LastRowTable<F> {
     }
 
     /// Removes the keys that do not belong to the partition `part`.
-    pub(crate) fn retain(&mut self, part: Part) {
-        thin(&mut self.packed, |key| part.holds(*key));
-        thin(&mut self.unpacked_rows, |key| part.holds(*key));
+    pub(crate) fn retain(&mut self, part: KeyPartition) {
+        retain_and_rehash(&mut self.packed, |key| part.contains(*key));
+        retain_and_rehash(&mut self.unpacked_rows, |key| part.contains(*key));
     }
 
     /// Removes and returns all records, in no particular order.
@@ -315,14 +315,14 @@ pub(crate) mod tests {
         #[test]
         fn row_summary_round_trips(row in arb_row(), base in arb_number(), key: Vec<u8>) {
             let LastRow { main, sub, tombstone, facts, .. } = row;
-            let fingerprint = Fingerprint::of(&key);
+            let fingerprint = Fingerprint::from_key(&key);
             let mut bytes = Vec::new();
             RowSummary { fingerprint, main, sub, tombstone, facts }.encode(base, &mut bytes);
 
             let decoded = RowSummary::<NumericFacts>::decode(base, &mut bytes.as_slice()).unwrap();
             let fields = (decoded.main, decoded.sub, decoded.tombstone, decoded.facts);
             prop_assert_eq!(fields, (main, sub, tombstone, facts));
-            prop_assert_eq!(decoded.fingerprint.slot, fingerprint.slot);
+            prop_assert_eq!(decoded.fingerprint.table_key, fingerprint.table_key);
             prop_assert_eq!(decoded.fingerprint.shard(), fingerprint.shard());
 
             bytes.pop();
@@ -338,16 +338,16 @@ pub(crate) mod tests {
             let mut table = LastRowTable::default();
             let mut model = HashMap::new();
             for (key, row) in &puts {
-                let slot = Fingerprint::of(&[*key]).slot;
+                let slot = Fingerprint::from_key(&[*key]).table_key;
                 prop_assert_eq!(table.insert(slot, *row), model.insert(*key, *row));
             }
             let unpacked_count = table.unpacked_rows.len();
             prop_assert_eq!(table.used_slots(), model.len() + 2 * unpacked_count);
 
-            let mut part = Part::ALL;
+            let mut part = KeyPartition::ALL;
             (0..halvings).for_each(|_| assert!(part.halve().is_some()));
             table.retain(part);
-            model.retain(|key, _| part.holds(Fingerprint::of(&[*key]).slot));
+            model.retain(|key, _| part.contains(Fingerprint::from_key(&[*key]).table_key));
 
             let sort_key =
                 |row: &LastRow<NumericFacts>| (row.main, row.index, row.facts.create_revision);
@@ -365,12 +365,12 @@ pub(crate) mod tests {
         let row = LastRow { main: 1, sub: 0, index: 0, tombstone: false, facts: () };
         let max_capacity = 1024 / 8 * 7;
         let mut table = LastRowTable::default();
-        let mut part = Part::ALL;
+        let mut part = KeyPartition::ALL;
         let mut halvings = 0;
 
         for key in 0u32..60_000 {
-            let slot = Fingerprint::of(&key.to_be_bytes()).slot;
-            if !part.holds(slot) {
+            let slot = Fingerprint::from_key(&key.to_be_bytes()).table_key;
+            if !part.contains(slot) {
                 continue;
             }
             table.insert(slot, row);
@@ -402,7 +402,7 @@ pub(crate) mod tests {
         };
         let main = (1 << 40) - 1;
         let row = LastRow { main, sub: 0xffff, index: u32::MAX, tombstone: true, facts };
-        let slot = Fingerprint::of(b"key").slot;
+        let slot = Fingerprint::from_key(b"key").table_key;
 
         assert_eq!(table.insert(slot, row), None);
         assert_eq!((table.used_slots(), table.unpacked_rows.len()), (1, 0));

@@ -22,12 +22,12 @@ pub(crate) struct ReceivedFile {
     /// The last 32 bytes of the file, and the SHA-256 of the bytes before them. `None` if the file
     /// was not hashed here.
     trailer: Option<(Sha256Digest, Sha256Digest)>,
-    shape: Shape,
+    shape: DatabaseLayout,
 }
 
 /// Splits and hashes a file as its chunks arrive.
 #[derive(Debug)]
-pub(crate) struct Intake {
+pub(crate) struct FileReceiver {
     splitter: Splitter,
     digest: DigestSource,
 }
@@ -41,15 +41,15 @@ enum DigestSource {
     Provided(Sha256Digest),
 }
 
-impl Intake {
+impl FileReceiver {
     /// Prepares to receive a file. If `expected` is given, the file must not exceed its size.
-    pub(crate) fn new(expected: Option<Expected>) -> Self {
+    pub(crate) fn new(expected: Option<ExpectedChecksum>) -> Self {
         let max_bytes = expected.map_or(u64::MAX, |expected| expected.size);
         let digest = match expected {
-            None | Some(Expected { checked: Checked::Here, .. }) => {
+            None | Some(ExpectedChecksum { checked: HashVerifier::Here, .. }) => {
                 DigestSource::Computed(HashingThread::start())
             }
-            Some(Expected { sha256, .. }) => DigestSource::Provided(sha256),
+            Some(ExpectedChecksum { sha256, .. }) => DigestSource::Provided(sha256),
         };
         Self { splitter: Splitter::for_any_format(max_bytes), digest }
     }
@@ -82,23 +82,23 @@ impl Intake {
 
 impl ReceivedFile {
     /// Creates the description of a complete file that was hashed while it was received.
-    pub(crate) fn from_digests(size: u64, shape: Shape, digests: Digests) -> Self {
+    pub(crate) fn from_digests(size: u64, shape: DatabaseLayout, digests: Digests) -> Self {
         let Digests { whole, without_trailer, trailer } = digests;
         Self { size, sha256: whole, trailer: Some((trailer, without_trailer)), shape }
     }
 
     /// Returns the file format, which determines whether the file ends with etcd's checksum.
-    pub(crate) const fn form(&self) -> Form {
-        Form::of_size(self.size)
+    pub(crate) const fn form(&self) -> FileFormat {
+        FileFormat::of_size(self.size)
     }
 
     /// Returns the SHA-256 of the file without etcd's checksum, or `None` if the file was not
     /// hashed here.
-    pub(crate) fn content(&self) -> Option<Sha256Digest> {
+    pub(crate) fn content_sha256(&self) -> Option<Sha256Digest> {
         let (_, without_trailer) = self.trailer?;
         Some(match self.form() {
-            Form::Snapshot => without_trailer,
-            Form::RawDatabase => self.sha256,
+            FileFormat::Snapshot => without_trailer,
+            FileFormat::RawDatabase => self.sha256,
         })
     }
 
@@ -107,7 +107,11 @@ impl ReceivedFile {
     ///
     /// # Errors
     /// Returns [`Error::NotAsPlanned`], [`Error::Digest`] or [`Error::NoDigest`] on a mismatch.
-    pub(crate) fn check(&self, expected: Option<Expected>, skip_hash_check: bool) -> Result<()> {
+    pub(crate) fn check(
+        &self,
+        expected: Option<ExpectedChecksum>,
+        skip_hash_check: bool,
+    ) -> Result<()> {
         if let Some(expected) = expected {
             let ensure_equal = |what, expected: String, actual: String| {
                 let is_equal = expected == actual;
@@ -121,12 +125,14 @@ impl ReceivedFile {
             return Ok(());
         };
         match self.form() {
-            Form::Snapshot if expected == actual => Ok(()),
-            Form::Snapshot => Err(Error::Digest { expected, actual }),
-            Form::RawDatabase if self.size.is_multiple_of(self.shape.meta.page_size.into()) => {
+            FileFormat::Snapshot if expected == actual => Ok(()),
+            FileFormat::Snapshot => Err(Error::Digest { expected, actual }),
+            FileFormat::RawDatabase
+                if self.size.is_multiple_of(self.shape.meta.page_size.into()) =>
+            {
                 Ok(())
             }
-            Form::RawDatabase => Err(Error::NoDigest { size: self.size }),
+            FileFormat::RawDatabase => Err(Error::NoDigest { size: self.size }),
         }
     }
 }
@@ -135,14 +141,14 @@ impl ReceivedFile {
 
 /// The format of a database file: with or without etcd's trailing checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum FileFormat {
     /// A database followed by its checksum, as written by `etcdctl snapshot save`.
     Snapshot,
     /// A copy of `member/snap/db`, which consists of whole pages and has no checksum.
     RawDatabase,
 }
 
-impl Form {
+impl FileFormat {
     /// Determines the format from the file size. As in etcd, a file has a checksum if its size is
     /// 32 bytes more than a multiple of 512.
     #[must_use]
@@ -153,19 +159,19 @@ impl Form {
 
 /// The expected size and checksum of a file, usually taken from its manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedChecksum {
     /// The size of the snapshot file in bytes.
     pub size: u64,
     /// The SHA-256 of the snapshot file.
     pub sha256: Sha256Digest,
     /// The component that verifies the file against `sha256`.
-    pub checked: Checked,
+    pub checked: HashVerifier,
 }
 
 /// The component that verifies a source against its checksum. Hashing is most of the work of a
 /// restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Checked {
+pub enum HashVerifier {
     /// The restore hashes the data as it arrives.
     Here,
     /// The reader that supplies the data verifies it, and on a mismatch fails before returning the
@@ -194,14 +200,14 @@ const MAX_PREALLOCATED_BYTES: u64 = 64 << 20;
 
 /// The layout of a database, as recorded in its meta pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct DatabaseLayout {
     /// The newest meta page.
     pub(crate) meta: Meta,
     /// The size of the database in bytes.
     pub(crate) db_size: u64,
 }
 
-impl Shape {
+impl DatabaseLayout {
     /// Returns the size in bytes of a snapshot file: the database plus its checksum.
     pub(crate) const fn snapshot_size(&self) -> u64 {
         self.db_size.saturating_add(Sha256Digest::LEN as u64)
@@ -211,7 +217,7 @@ impl Shape {
 /// A consumer of the bytes of a database.
 pub(crate) trait Sink {
     /// Called once the meta pages have been parsed, before the first write.
-    fn begin(&mut self, _: &Shape) -> Result<()> {
+    fn begin(&mut self, _: &DatabaseLayout) -> Result<()> {
         Ok(())
     }
 
@@ -235,7 +241,7 @@ pub(crate) struct Splitter {
     max_bytes: u64,
     /// The start of the file, buffered until both meta pages have arrived.
     head: Vec<u8>,
-    shape: Option<Shape>,
+    shape: Option<DatabaseLayout>,
     received_bytes: u64,
     forwarded_bytes: u64,
 }
@@ -263,7 +269,7 @@ impl Splitter {
     }
 
     /// Returns the layout of the database, or `None` until the meta pages have been parsed.
-    pub(crate) const fn shape(&self) -> Option<&Shape> {
+    pub(crate) const fn shape(&self) -> Option<&DatabaseLayout> {
         self.shape.as_ref()
     }
 
@@ -308,7 +314,7 @@ impl Splitter {
         let head = std::mem::take(&mut self.head);
         let meta = meta::discover(&head[..])?.chosen;
         meta.check(None).map_err(|problem| Error::NotBolt { problem })?;
-        let shape = Shape { meta, db_size: meta.database_size().unwrap_or(u64::MAX) };
+        let shape = DatabaseLayout { meta, db_size: meta.database_size().unwrap_or(u64::MAX) };
 
         self.max_bytes = match self.size_rule {
             SizeRule::AtMost(max_bytes) => max_bytes
@@ -335,7 +341,7 @@ impl Splitter {
     ///
     /// # Errors
     /// Fails if the file is not a database or is truncated.
-    pub(crate) fn finish(mut self, sink: &mut dyn Sink) -> Result<(u64, Shape)> {
+    pub(crate) fn finish(mut self, sink: &mut dyn Sink) -> Result<(u64, DatabaseLayout)> {
         if self.shape.is_none() {
             self.process_head(sink)?;
         }
@@ -463,10 +469,10 @@ mod tests {
     use crate::format::bolt::{Meta, Problem};
 
     #[derive(Default)]
-    struct CollectingSink(Vec<u8>, Option<Shape>);
+    struct CollectingSink(Vec<u8>, Option<DatabaseLayout>);
 
     impl Sink for CollectingSink {
-        fn begin(&mut self, shape: &Shape) -> Result<()> {
+        fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
             self.1 = Some(*shape);
             Ok(())
         }
@@ -506,7 +512,7 @@ mod tests {
         skip_hash_check: bool,
     ) -> Result<(ReceivedFile, Vec<u8>)> {
         let mut sink = CollectingSink::default();
-        let mut intake = Intake::new(None);
+        let mut intake = FileReceiver::new(None);
         for chunk in file.chunks(chunk_size) {
             intake.push(Bytes::copy_from_slice(chunk), &mut sink)?;
         }
@@ -562,7 +568,7 @@ mod tests {
         }
 
         let mut sink = CollectingSink::default();
-        let mut intake = Intake::new(None);
+        let mut intake = FileReceiver::new(None);
         intake.push(Bytes::from(database_bytes(40)), &mut sink).unwrap();
         let zeroes = Bytes::from(vec![0; 1 << 20]);
         let accepted =
@@ -574,22 +580,22 @@ mod tests {
     #[test]
     fn input_that_differs_from_the_manifest_is_rejected() {
         let file = snapshot_bytes(40);
-        let expected = Expected {
+        let expected = ExpectedChecksum {
             size: file.len() as u64,
             sha256: Sha256Digest::of(&file),
-            checked: Checked::Here,
+            checked: HashVerifier::Here,
         };
 
         let (received, _) = receive(&file, 4096, false).unwrap();
         received.check(Some(expected), false).unwrap();
-        let other = Expected { sha256: Sha256Digest::of(b""), ..expected };
+        let other = ExpectedChecksum { sha256: Sha256Digest::of(b""), ..expected };
         assert!(received.check(Some(other), true).is_err());
 
-        let mut intake = Intake::new(Some(Expected { size: 100, ..expected }));
+        let mut intake = FileReceiver::new(Some(ExpectedChecksum { size: 100, ..expected }));
         let too_long = intake.push(Bytes::from(file), &mut CollectingSink::default());
         assert!(matches!(too_long, Err(Error::Length { expected: 100, .. })));
 
-        let empty = Intake::new(None).finish(&mut CollectingSink::default());
+        let empty = FileReceiver::new(None).finish(&mut CollectingSink::default());
         assert!(matches!(empty, Err(Error::NotBolt { problem: Problem::TooShort { .. } })));
     }
 }

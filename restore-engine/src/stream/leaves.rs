@@ -61,7 +61,7 @@ impl LeafScanner {
             let id = self.next_page;
             self.next_page += 1;
             let header = Header::parse(rest).filter(|header| header.id == id);
-            let Some(header) = header.filter(|header| has_revisions(header, rest)) else {
+            let Some(header) = header.filter(|header| is_revision_leaf(header, rest)) else {
                 continue;
             };
 
@@ -92,7 +92,7 @@ impl LeafScanner {
 }
 
 /// Returns `true` if the page is a leaf whose first key has the length of a revision.
-pub(crate) fn has_revisions(header: &Header, page: &[u8]) -> bool {
+pub(crate) fn is_revision_leaf(header: &Header, page: &[u8]) -> bool {
     let key_size = u32_at(page, HEADER + 8).unwrap_or_default() as usize;
     header.flags == LEAF && header.count > 0 && (RowKey::LEN..=RowKey::LEN + 1).contains(&key_size)
 }

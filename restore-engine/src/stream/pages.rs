@@ -14,8 +14,8 @@ use crate::format::bolt::page::{self, BRANCH, ELEMENT, HEADER, Header, LEAF, MAX
 use crate::format::bolt::{Meta, Problem};
 use crate::format::buckets;
 use crate::format::facts::{
-    self, BucketRoots, ImageFacts, KeyRoot, Markers, MembersRoot, Membership, MetaRoot, no_key,
-    parse_member_id, read_markers, read_members,
+    self, BucketRoots, ImageFacts, KeyRoot, Markers, MembersRoot, Membership, MetaRoot,
+    missing_key_bucket_error, parse_member_id, read_markers, read_members,
 };
 use crate::format::mvcc::RowKey;
 use crate::{Error, Result};
@@ -323,7 +323,7 @@ impl PageTracker {
     /// pages have been pushed.
     pub(super) fn facts(&self, meta: &Meta, db_size: u64) -> Result<ImageFacts> {
         let roots = self.bucket_roots()?;
-        let last_row = match roots.key.ok_or_else(no_key)? {
+        let last_row = match roots.key.ok_or_else(missing_key_bucket_error)? {
             KeyRoot::Inline(revision) => revision,
             KeyRoot::Page(root) => self.last_revision(root)?,
         };

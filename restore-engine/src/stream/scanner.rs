@@ -4,7 +4,7 @@ use std::fmt;
 
 use etcdr_schemas::{Sha256Digest, Sha256State};
 
-use super::intake::{ReceivedFile, Shape, Sink, Splitter, TrailerHasher};
+use super::intake::{DatabaseLayout, ReceivedFile, Sink, Splitter, TrailerHasher};
 use super::pages::PageTracker;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
@@ -54,7 +54,7 @@ impl SnapshotScanner {
     /// Returns the expected size of the file in bytes, or `None` until 128 KiB have been pushed.
     #[must_use]
     pub fn expected_size(&self) -> Option<u64> {
-        self.splitter.shape().map(Shape::snapshot_size)
+        self.splitter.shape().map(DatabaseLayout::snapshot_size)
     }
 
     /// Processes the next bytes of the file.
@@ -93,10 +93,10 @@ impl SnapshotScanner {
 
 /// A sink that extracts [`ImageFacts`] from the pages of a database as they arrive.
 #[derive(Debug, Default)]
-pub(super) struct FactsSink(Option<(Shape, Box<PageTracker>)>);
+pub(super) struct FactsSink(Option<(DatabaseLayout, Box<PageTracker>)>);
 
 impl Sink for FactsSink {
-    fn begin(&mut self, shape: &Shape) -> Result<()> {
+    fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         self.0 = Some((*shape, Box::new(PageTracker::new(&shape.meta))));
         Ok(())
     }

@@ -20,10 +20,10 @@ use etcdr_restore_engine::check;
 use etcdr_restore_engine::check::structure;
 use etcdr_restore_engine::inspect::{self, Options};
 use etcdr_restore_engine::mvcc::RowKey;
-use etcdr_restore_engine::stream::{Checked, Expected};
+use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier};
 use etcdr_schemas::report::Severity;
 use etcdr_schemas::report::inspect::Form;
-use etcdr_schemas::{Hidden, Revision, Sha256Digest};
+use etcdr_schemas::{NoProgress, Revision, Sha256Digest};
 
 use crate::semantic::examine_both;
 use crate::support::{GOLDEN_FILES, Row, read_golden};
@@ -95,7 +95,7 @@ fn read_contents(bytes: &[u8]) -> Option<Contents> {
 /// does not accept such a file.
 fn has_structure_finding(bytes: &[u8]) -> bool {
     let detected = match Db::open(bytes) {
-        Ok(db) => !structure::check(&db, &Hidden).unwrap().is_empty(),
+        Ok(db) => !structure::check(&db, &NoProgress).unwrap().is_empty(),
         Err(_) => true,
     };
     assert!(!(detected && is_outline_valid(bytes, 4096)));
@@ -108,8 +108,8 @@ fn is_outline_valid(bytes: &[u8], chunk_size: usize) -> bool {
     let chunks = bytes.chunks(chunk_size).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
     let size = bytes.len() as u64;
     let sha256 = Sha256Digest::from_bytes([0; 32]);
-    let expected = Some(Expected { size, sha256, checked: Checked::ByReader });
-    let (_, outline) = check::content_and_outline(chunks, expected, &Hidden).unwrap();
+    let expected = Some(ExpectedChecksum { size, sha256, checked: HashVerifier::ByReader });
+    let (_, outline) = check::content_and_outline(chunks, expected, &NoProgress).unwrap();
     outline.structure().is_some()
 }
 
@@ -208,7 +208,8 @@ fn flip_every_byte(name: &str, intact: &[u8]) -> BTreeMap<ByteKind, FlipCounts> 
                 let options = Options { meta: None, prefix_depth: 2, top: 3 };
                 let form = Form::RawDatabase;
                 let bytes = bytes.as_slice();
-                inspect::database("x".into(), form, bytes, |_| false, options, &Hidden).unwrap();
+                inspect::database("x".into(), form, bytes, |_| false, options, &NoProgress)
+                    .unwrap();
             }
             bytes[offset] ^= mask;
         }
@@ -332,7 +333,7 @@ fn checksum_detects_every_flipped_byte() {
         let mut bytes = file.clone();
         bytes[offset] ^= 1 << (offset % 8);
         let chunks = [Ok(Bytes::from(bytes))].into_iter();
-        let content = check::content(chunks, None, &Hidden).unwrap();
+        let content = check::content(chunks, None, &NoProgress).unwrap();
         assert!(!content.findings.is_empty(), "byte {offset}");
     }
 }

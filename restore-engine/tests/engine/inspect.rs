@@ -17,14 +17,14 @@ use etcdr_restore_engine::scan::live_keys;
 use etcdr_schemas::pb::disk::{RaftSnapshot, SnapFile};
 use etcdr_schemas::report::InspectReport;
 use etcdr_schemas::report::inspect::{DigestState, Form};
-use etcdr_schemas::{Hidden, MemberId, ReadAt, Revision};
+use etcdr_schemas::{MemberId, NoProgress, ReadAt, Revision};
 use prost::Message as _;
 
 const OPTIONS: Options = Options { meta: None, prefix_depth: 2, top: 10 };
 
 fn inspect_with_options(bytes: &[u8], options: Options) -> InspectReport {
     let form = Form::RawDatabase;
-    inspect::database("x".into(), form, bytes, |_| false, options, &Hidden).unwrap()
+    inspect::database("x".into(), form, bytes, |_| false, options, &NoProgress).unwrap()
 }
 
 fn inspect_bytes(bytes: &[u8]) -> InspectReport {
@@ -318,7 +318,7 @@ fn local_file_is_verified_against_its_checksum() {
     let mut bytes = read_golden("history-3.5.30.db");
     let inspect_file = |bytes: &[u8]| {
         fs::write(&path, bytes).unwrap();
-        let report = inspect::file(&path, OPTIONS, &Hidden).unwrap();
+        let report = inspect::file(&path, OPTIONS, &NoProgress).unwrap();
         (report.form, report.digest, report.ok)
     };
 
@@ -357,7 +357,7 @@ fn bad_sector_is_reported_and_the_rest_is_read() {
 
     let disk = FileWithBadSector { bytes, bad_offset: 1_000_000 };
     let form = Form::RawDatabase;
-    let report = inspect::database("x".into(), form, disk, |_| true, OPTIONS, &Hidden).unwrap();
+    let report = inspect::database("x".into(), form, disk, |_| true, OPTIONS, &NoProgress).unwrap();
     assert!(report.findings.iter().any(|finding| finding.code == "medium.unreadable"));
     let read = report.keys.unwrap().revisions;
     assert!(read < total && read > total * 8 / 10, "{read} of {total}");
@@ -381,7 +381,7 @@ fn create_data_dir() -> tempfile::TempDir {
 
 /// Inspects a data directory. Returns the finding codes and the full report.
 fn inspect_data_dir(dir: &Path) -> (Vec<String>, InspectReport) {
-    let report = inspect::data_dir(dir, None, OPTIONS, &Hidden).unwrap();
+    let report = inspect::data_dir(dir, None, OPTIONS, &NoProgress).unwrap();
     (report.findings.iter().map(|finding| finding.code.clone()).collect(), report)
 }
 

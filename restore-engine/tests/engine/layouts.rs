@@ -18,11 +18,11 @@ use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{
     Bump, Plan, RestoreOptions, RestoreRequest, Selection, Target, plan,
 };
-use etcdr_restore_engine::restore::{Remarks, preflight, restore_on};
-use etcdr_restore_engine::stream::Source;
+use etcdr_restore_engine::restore::{TargetNotices, preflight, restore_on};
+use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_restore_engine::{Error, Obstacle, check};
 use etcdr_schemas::report::RestoreReceipt;
-use etcdr_schemas::{Diagnose, Hidden};
+use etcdr_schemas::{Diagnose, NoProgress};
 use tempfile::TempDir;
 
 fn now() -> DateTime<Utc> {
@@ -35,7 +35,7 @@ fn snapshot() -> Vec<u8> {
 }
 
 fn plan_restore(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan {
-    let source = Source::inspect("test".into(), snapshot(), None, false).unwrap();
+    let source = RestoreSource::inspect("test".into(), snapshot(), None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
         initial_cluster: InitialCluster::parse("m=http://127.0.0.1:2380").unwrap(),
@@ -60,7 +60,7 @@ fn plan_restore(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan 
 
 fn run_restore_on(disk: &Disk, plan: &Plan) -> Result<RestoreReceipt, Error> {
     let chunks = std::iter::once(Ok::<_, io::Error>(Bytes::from(snapshot())));
-    restore_on(disk, plan, chunks, &now, &Hidden)
+    restore_on(disk, plan, chunks, &now, &NoProgress)
 }
 
 fn run_restore(plan: &Plan) -> Result<RestoreReceipt, Error> {
@@ -312,7 +312,8 @@ fn every_layout_is_preserved_or_rejected_without_changes() {
                 assert_eq!(links(&fixture), links_before, "{name}: a link has changed");
                 let external_wal = wal_dir.filter(|dir| *dir == fixture.path("ssd"));
                 let verdict =
-                    check::data_dir(&fixture.path("m"), external_wal.as_deref(), &Hidden).unwrap();
+                    check::data_dir(&fixture.path("m"), external_wal.as_deref(), &NoProgress)
+                        .unwrap();
                 assert_eq!(verdict.findings, [], "{name}");
                 assert!(!fixture.path("m/member/snap/old").exists(), "{name}");
             }
@@ -451,7 +452,7 @@ fn restore_is_rolled_back_if_a_file_is_opened_during_the_move() {
     }
 }
 
-fn preflight_remarks(plan: &Plan) -> Remarks {
+fn preflight_remarks(plan: &Plan) -> TargetNotices {
     preflight(plan).unwrap()
 }
 

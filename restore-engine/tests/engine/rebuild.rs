@@ -19,11 +19,11 @@ use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, RestoreRequest, Selection, Target, plan};
 use etcdr_restore_engine::restore::{preflight, restore};
-use etcdr_restore_engine::stream::Source;
+use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_restore_engine::{Error, check, scan};
 use etcdr_schemas::pb::etcd::KeyValue;
 use etcdr_schemas::report::{DropReason, History, RestoreReceipt};
-use etcdr_schemas::{Diagnose, ExitCode, Hidden, Revision};
+use etcdr_schemas::{Diagnose, ExitCode, NoProgress, Revision};
 use proptest::prelude::*;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -41,7 +41,7 @@ fn unix_time(seconds: i64) -> DateTime<Utc> {
 const NOW: i64 = 1_800_000_000;
 
 fn restore_request(file: &[u8], dir: &Path, selection: Selection) -> RestoreRequest {
-    let source = Source::inspect("test".into(), file.to_vec(), None, false).unwrap();
+    let source = RestoreSource::inspect("test".into(), file.to_vec(), None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
         initial_cluster: InitialCluster::parse("m=http://127.0.0.1:2380").unwrap(),
@@ -80,9 +80,9 @@ impl RestoreOutput {
 fn execute_request(file: &[u8], request: RestoreRequest) -> Result<RestoreOutput, Error> {
     let chunks: Vec<_> = file.chunks(5000).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
     let data_dir = request.options.targets[0].data_dir.clone();
-    let receipt = restore(&plan(request)?, chunks.into_iter(), &|| unix_time(NOW), &Hidden)?;
+    let receipt = restore(&plan(request)?, chunks.into_iter(), &|| unix_time(NOW), &NoProgress)?;
 
-    let verdict = check::data_dir(&data_dir, None, &Hidden).unwrap();
+    let verdict = check::data_dir(&data_dir, None, &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);
     Ok(RestoreOutput { receipt, bytes: fs::read(data_dir.join("member/snap/db")).unwrap() })
 }

@@ -25,13 +25,13 @@ use etcdr_restore_engine::plan::{
     Bump, Plan, RestoreOptions, RestoreRequest, Selection, Target, plan,
 };
 use etcdr_restore_engine::restore::{SourceBytes, receipt_paths, restore, restore_on};
-use etcdr_restore_engine::stream::{Checked, Expected, Source};
+use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::wal::Segment;
 use etcdr_restore_engine::wal::{Encoder, RecordKind};
 use etcdr_restore_engine::{Error, buckets, check};
 use etcdr_schemas::pb::disk::{RaftSnapshot, SnapFile};
 use etcdr_schemas::report::{History, Level, RestoreReceipt, Severity};
-use etcdr_schemas::{Diagnose, ExitCode, Hidden, Revision, Sha256Digest, TargetVersion};
+use etcdr_schemas::{Diagnose, ExitCode, NoProgress, Revision, Sha256Digest, TargetVersion};
 use prost::Message as _;
 use tempfile::TempDir;
 
@@ -53,7 +53,7 @@ fn now() -> DateTime<Utc> {
 }
 
 fn request(file: &[u8], initial_cluster: &str, targets: Vec<Target>) -> RestoreRequest {
-    let source = Source::inspect("test".into(), file.to_vec(), None, false).unwrap();
+    let source = RestoreSource::inspect("test".into(), file.to_vec(), None, false).unwrap();
     let options = RestoreOptions {
         command: "etcdr restore test".into(),
         initial_cluster: InitialCluster::parse(initial_cluster).unwrap(),
@@ -96,7 +96,7 @@ fn chunks(file: &[u8]) -> impl Iterator<Item = io::Result<Bytes>> {
 }
 
 fn run_restore(plan: &Plan, file: &[u8]) -> Result<RestoreReceipt, Error> {
-    restore(plan, chunks(file), &now, &Hidden)
+    restore(plan, chunks(file), &now, &NoProgress)
 }
 
 /// Returns every path under `dir`, with the content of each file.
@@ -126,7 +126,7 @@ fn is_complete(data_dir: &Path) -> bool {
         );
         return false;
     }
-    let verdict = check::data_dir(data_dir, None, &Hidden).unwrap();
+    let verdict = check::data_dir(data_dir, None, &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);
     true
 }
@@ -147,7 +147,7 @@ fn single_member_is_restored_as_planned() {
     let plan = plan_one_member(&file, data_dir.clone());
     let receipt = run_restore(&plan, &file).unwrap();
 
-    let verdict = check::data_dir(&data_dir, None, &Hidden).unwrap();
+    let verdict = check::data_dir(&data_dir, None, &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);
     let facts = verdict.structure.facts.unwrap();
     assert_eq!(facts.revision, plan.report.bump.as_ref().unwrap().to);
@@ -180,7 +180,7 @@ fn all_members_share_one_database_and_one_cluster() {
     let member = |name: &str| {
         let data_dir = dir.path().join("all").join(name);
         let db = fs::read(data_dir.join("member/snap/db")).unwrap();
-        (check::data_dir(&data_dir, None, &Hidden).unwrap(), db)
+        (check::data_dir(&data_dir, None, &NoProgress).unwrap(), db)
     };
     let members = ["a", "b", "c"].map(member);
     let ids: BTreeSet<_> = members.iter().map(|(verdict, _)| verdict.member).collect();
@@ -232,17 +232,18 @@ fn owned_source_file_becomes_the_database() {
             let mut request =
                 request(&file, ONE_MEMBER_CLUSTER, vec![target("m", dir.path().join(name))]);
             request.options.selection.rebuild = rebuild;
-            let checked = Checked::ByWriter(History::All);
+            let checked = HashVerifier::ByWriter(History::All);
             let size = raw.len() as u64;
             let sha256 = Sha256Digest::of(b"of no file");
-            let expected = Some(Expected { size, sha256, checked });
-            request.source = Source::inspect("test".into(), raw.to_vec(), expected, false).unwrap();
+            let expected = Some(ExpectedChecksum { size, sha256, checked });
+            request.source =
+                RestoreSource::inspect("test".into(), raw.to_vec(), expected, false).unwrap();
             plan(request).unwrap()
         };
 
-        restore(&plan_for("chunks"), chunks(raw), &now, &Hidden).unwrap();
+        restore(&plan_for("chunks"), chunks(raw), &now, &NoProgress).unwrap();
         let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
-        restore(&plan_for("file"), bytes, &now, &Hidden).unwrap();
+        restore(&plan_for("file"), bytes, &now, &NoProgress).unwrap();
 
         let [chunks, file] = ["chunks", "file"].map(|name| dir.path().join(name));
         assert!(is_complete(&file));
@@ -276,9 +277,9 @@ fn golden_snapshots_restore_in_every_file_form() {
             hashes.insert(run_restore(&plan, form).unwrap().hash_kv.hash);
             assert!(is_complete(&dir.path().join("m")), "{name}");
 
-            let streamed = Source::inspect_stream("test".into(), chunks(form)).unwrap();
-            let read = Source::inspect("test".into(), form.to_vec(), None, false).unwrap();
-            let hashed = Source::inspect("test".into(), form.to_vec(), None, true).unwrap();
+            let streamed = RestoreSource::inspect_stream("test".into(), chunks(form)).unwrap();
+            let read = RestoreSource::inspect("test".into(), form.to_vec(), None, false).unwrap();
+            let hashed = RestoreSource::inspect("test".into(), form.to_vec(), None, true).unwrap();
             assert_eq!([streamed.sha256, hashed.sha256], [read.sha256; 2], "{name}");
             assert_eq!((streamed.facts, streamed.form), (read.facts, read.form));
         }
@@ -353,7 +354,7 @@ fn existing_empty_directory_is_filled_in_place() {
     run_restore(&plan(request(&file, ONE_MEMBER_CLUSTER, vec![target])).unwrap(), &file).unwrap();
 
     assert_eq!((inode(&data_dir), inode(&wal_dir)), before);
-    let verdict = check::data_dir(&data_dir, Some(&wal_dir), &Hidden).unwrap();
+    let verdict = check::data_dir(&data_dir, Some(&wal_dir), &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);
     assert!(!data_dir.join("member/wal").exists());
     assert_eq!(staging_leftovers(dir.path()), Vec::<PathBuf>::new());
@@ -443,16 +444,16 @@ fn source_must_match_the_manifest() {
         request.options.skip_hash_check = true;
         run_restore(&plan(request).unwrap(), &file)
     };
-    let good = Expected {
+    let good = ExpectedChecksum {
         size: file.len() as u64,
         sha256: Sha256Digest::of(&file),
-        checked: Checked::Here,
+        checked: HashVerifier::Here,
     };
 
     for bad in [
-        Expected { size: good.size - 1, ..good },
-        Expected { size: good.size + 1, ..good },
-        Expected { sha256: Sha256Digest::of(b"other"), ..good },
+        ExpectedChecksum { size: good.size - 1, ..good },
+        ExpectedChecksum { size: good.size + 1, ..good },
+        ExpectedChecksum { sha256: Sha256Digest::of(b"other"), ..good },
     ] {
         assert_eq!(restore_expecting(bad).unwrap_err().exit_code(), ExitCode::Damaged);
         assert!(read_tree(dir.path()).is_empty());
@@ -487,14 +488,14 @@ fn source_error_or_panic_leaves_no_files() {
     for failing_step in 0..file.len() / 5000 {
         let read_error = || Err(io::Error::other("connection lost"));
         let failing = chunks(&file).take(failing_step).chain(std::iter::once_with(read_error));
-        let error = restore(&plan, failing, &now, &Hidden).unwrap_err();
+        let error = restore(&plan, failing, &now, &NoProgress).unwrap_err();
         assert!(error.to_string().contains("connection lost"), "{error}");
         assert!(read_tree(dir.path()).is_empty());
     }
 
     let panicking = chunks(&file).chain(std::iter::once_with(|| panic!("a bug in the source")));
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let _ = restore(&plan, panicking, &now, &Hidden);
+        let _ = restore(&plan, panicking, &now, &NoProgress);
     }));
     assert!(caught.is_err());
     assert!(read_tree(dir.path()).is_empty());
@@ -529,7 +530,7 @@ fn kill_at_every_step(make_plan: impl Fn(&Path) -> Plan, members: &[&str], file:
         let dir = TempDir::new().unwrap();
         let plan = make_plan(dir.path());
         let (disk, steps) = disk_killed_at_step(failing_step);
-        let result = restore_on(&disk, &plan, chunks(file), &now, &Hidden);
+        let result = restore_on(&disk, &plan, chunks(file), &now, &NoProgress);
 
         let complete: Vec<_> =
             members.iter().map(|member| is_complete(&dir.path().join(member))).collect();
@@ -599,7 +600,7 @@ fn an_error_at_any_step_of_a_rebuild_leaves_nothing() {
 
         let plan =
             plan_rebuild(ONE_MEMBER_CLUSTER, &file, vec![target("m", dir.path().join("x/m"))]);
-        let result = restore_on(&disk, &plan, chunks(&file), &now, &Hidden);
+        let result = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
         if result.is_err() {
             assert!(
                 read_tree(dir.path()).is_empty(),
@@ -641,7 +642,7 @@ fn cluster_in_a_new_directory_appears_atomically() {
         let dir = TempDir::new().unwrap();
         let (disk, steps) = disk_killed_at_step(failing_step);
         let plan = plan_three_members(&file, &dir.path().join("all"));
-        let _ = restore_on(&disk, &plan, chunks(&file), &now, &Hidden);
+        let _ = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
         let complete = ["a", "b", "c"].map(|name| is_complete(&dir.path().join("all").join(name)));
         assert!(
             complete == [true; 3] || complete == [false; 3],
@@ -687,7 +688,7 @@ fn old_data_survives_a_kill_or_an_error_at_any_step() {
                 }
             });
 
-            let result = restore_on(&disk, &plan, chunks(&file), &now, &Hidden);
+            let result = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
             let entries = read_tree(dir.path());
             let has_old_data =
                 |path: &Path| entries.contains(&(path.join("precious"), Some(b"old".to_vec())));
@@ -762,7 +763,7 @@ fn everything_is_synced_before_the_first_rename() {
     });
 
     let plan = plan_three_members(&file, &dir.path().join("all"));
-    restore_on(&disk, &plan, chunks(&file), &now, &Hidden).unwrap();
+    restore_on(&disk, &plan, chunks(&file), &now, &NoProgress).unwrap();
     assert!(sync_state.lock().unwrap().2);
 }
 
@@ -878,7 +879,7 @@ fn a_new_cluster_inherits_no_membership_alarms_or_versions() {
 fn verify_reports_the_defects_of_a_file() {
     let good = snapshot();
     let codes = |file: &[u8]| {
-        let verdict = check::file(file, Level::Structure, &Hidden).unwrap();
+        let verdict = check::file(file, Level::Structure, &NoProgress).unwrap();
         verdict.findings().map(|finding| finding.code.clone()).collect::<Vec<_>>()
     };
 
@@ -896,9 +897,9 @@ fn verify_reports_the_defects_of_a_file() {
     let root = usize::try_from(Db::open(good.clone()).unwrap().meta().root).unwrap();
     let mut corrupt = raw.to_vec();
     corrupt[root * 4096 + 8] ^= 0xFF;
-    let verdict = check::file(corrupt.as_slice(), Level::Structure, &Hidden).unwrap();
+    let verdict = check::file(corrupt.as_slice(), Level::Structure, &NoProgress).unwrap();
     assert!(verdict.findings().any(|finding| finding.severity == Severity::Damage));
-    let content_only = check::file(corrupt.as_slice(), Level::Content, &Hidden).unwrap();
+    let content_only = check::file(corrupt.as_slice(), Level::Content, &NoProgress).unwrap();
     assert!(content_only.structure.is_none());
 }
 
@@ -933,7 +934,7 @@ fn verify_reports_why_etcd_would_not_start_on_a_data_directory() {
     run_restore(&plan_three_members(&file, &dir.path().join("all")), &file).unwrap();
     let [a, b] = ["a", "b"].map(|name| dir.path().join("all").join(name));
     let codes = |data_dir: &Path| {
-        let verdict = check::data_dir(data_dir, None, &Hidden).unwrap();
+        let verdict = check::data_dir(data_dir, None, &NoProgress).unwrap();
         verdict.findings.into_iter().map(|finding| finding.code).collect::<Vec<_>>()
     };
     assert_eq!(codes(&a), Vec::<String>::new());

@@ -8,7 +8,7 @@ use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::salvage::{
     Agreement, Base, Replay, ReplayLimits, agreement, write_readable_records,
 };
-use etcdr_schemas::Hidden;
+use etcdr_schemas::NoProgress;
 use etcdr_schemas::report::{Salvage, SalvageBase, StopReason};
 
 use crate::support::log::{
@@ -25,10 +25,10 @@ fn replay(log: &WalBuilder, limits: ReplayLimits) -> (Salvage, Db<Vec<u8>>) {
     let dir = tempfile::tempdir().unwrap();
     let wal = write_and_survey(dir.path(), &log.bytes());
     let base = Base::empty(dir.path()).unwrap();
-    let replay = Replay::run(base, &wal, &wal.tail(0), limits, dir.path(), &Hidden).unwrap();
+    let replay = Replay::run(base, &wal, &wal.tail(0), limits, dir.path(), &NoProgress).unwrap();
 
     let report = replay.report();
-    let (out, _) = replay.write(Cursor::new(Vec::new()), &Hidden).unwrap();
+    let (out, _) = replay.write(Cursor::new(Vec::new()), &NoProgress).unwrap();
     (report, Db::open(out.into_inner()).unwrap())
 }
 
@@ -248,7 +248,7 @@ fn zeroing_any_page_loses_only_its_rows_and_reports_them() {
         corrupt[zeroed.clone()].fill(0);
         std::fs::write(&path, corrupt).unwrap();
         let (out, records) =
-            write_readable_records(&path, Cursor::new(Vec::new()), &Hidden).unwrap();
+            write_readable_records(&path, Cursor::new(Vec::new()), &NoProgress).unwrap();
 
         let was_on_page = |message: &[u8]| {
             let key = key_of(message).unwrap();

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use etcdr_restore_engine::Error;
 use etcdr_restore_engine::bolt::ScanBudget;
-use etcdr_restore_engine::semantic::{Examined, content_and_rows, examine, examine_with};
-use etcdr_restore_engine::stream::{Checked, Expected};
+use etcdr_restore_engine::semantic::{DatabaseVerdict, examine, examine_stream, examine_with};
+use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{Hidden, Progress, ReadAt, Sha256Digest};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, Sha256Digest};
 
 use crate::support::{etcd_database, meta_rows, pod_records, put_record};
 
@@ -26,7 +26,7 @@ const TINY_BUDGET: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table
 
 /// Runs the single-pass check with a normal and a tiny memory budget, and asserts that both agree.
 /// Returns `None` if one pass is not enough.
-fn examine_streaming(bytes: &[u8], manifest: Option<&Manifest>) -> Option<Examined> {
+fn examine_streaming(bytes: &[u8], manifest: Option<&Manifest>) -> Option<DatabaseVerdict> {
     let in_memory = examine_streaming_with(bytes, manifest, 2.into(), None);
     let spilled = examine_streaming_with(bytes, manifest, TINY_BUDGET, Some(SCRATCH_DIR.as_ref()));
     assert_eq!(format!("{spilled:?}"), format!("{in_memory:?}"));
@@ -38,18 +38,22 @@ fn examine_streaming_with(
     manifest: Option<&Manifest>,
     budget: ScanBudget,
     scratch_dir: Option<&Path>,
-) -> Option<Examined> {
+) -> Option<DatabaseVerdict> {
     let chunks = &mut bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
     let size = bytes.len() as u64;
     let sha256 = Sha256Digest::from_bytes([0; 32]);
-    let expected = Some(Expected { size, sha256, checked: Checked::ByReader });
-    content_and_rows(chunks, expected, &bytes, manifest, budget, scratch_dir, &Hidden).unwrap().1
+    let expected = Some(ExpectedChecksum { size, sha256, checked: HashVerifier::ByReader });
+    examine_stream(chunks, expected, &bytes, manifest, budget, scratch_dir, &NoProgress).unwrap().1
 }
 
 /// Runs the `semantic` level with random access. Asserts that the single-pass check agrees, if it
 /// has a result.
-pub(crate) fn examine_both(bytes: &[u8], manifest: Option<&Manifest>, workers: usize) -> Examined {
-    let examined = examine(bytes, manifest, workers, &Hidden).unwrap();
+pub(crate) fn examine_both(
+    bytes: &[u8],
+    manifest: Option<&Manifest>,
+    workers: usize,
+) -> DatabaseVerdict {
+    let examined = examine(bytes, manifest, workers, &NoProgress).unwrap();
     if let Some(streamed) = examine_streaming(bytes, manifest) {
         assert_eq!(format!("{streamed:?}"), format!("{examined:?}"));
     }
@@ -93,13 +97,13 @@ fn scratch_file_avoids_rereading_keys_that_exceed_the_memory_budget() {
     };
     let db = etcd_database(4096, (2..20_000).map(first_version).collect(), meta_rows(9));
 
-    let expected = format!("{:?}", examine(db.as_slice(), None, 2, &Hidden).unwrap());
+    let expected = format!("{:?}", examine(db.as_slice(), None, 2, &NoProgress).unwrap());
     for (dir, reads_once) in
         [(Some(SCRATCH_DIR), true), (Some("/no/such/directory"), false), (None, false)]
     {
         let image = CountingReader { bytes: &db, bytes_read: AtomicUsize::new(0) };
         let examined =
-            examine_with(&image, None, TINY_BUDGET, dir.map(Path::new), &Hidden).unwrap();
+            examine_with(&image, None, TINY_BUDGET, dir.map(Path::new), &NoProgress).unwrap();
         assert_eq!(format!("{examined:?}"), expected);
         assert_eq!(image.bytes_read.into_inner() < 2 * db.len(), reads_once, "{dir:?}");
     }
@@ -109,7 +113,7 @@ fn scratch_file_avoids_rereading_keys_that_exceed_the_memory_budget() {
         let image = CountingReader { bytes: &db, bytes_read: AtomicUsize::new(0) };
         let chunks = &mut db.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
         let (_, examined) =
-            content_and_rows(chunks, None, &image, None, budget, dir, &Hidden).unwrap();
+            examine_stream(chunks, None, &image, None, budget, dir, &NoProgress).unwrap();
         assert_eq!(format!("{:?}", examined.unwrap()), expected);
         image.bytes_read.into_inner()
     };
@@ -149,7 +153,7 @@ fn every_pass_can_be_interrupted() {
     let (one_pass, one_pass_polls) = run(48 << 20, usize::MAX);
     let (multi_pass, multi_pass_polls) = run(0, usize::MAX);
     let keys = |examined: Result<_, Error>| -> u64 {
-        let examined: Examined = examined.unwrap();
+        let examined: DatabaseVerdict = examined.unwrap();
         examined.semantic.unwrap().contents.unwrap().live.keys
     };
     assert_eq!(keys(one_pass), keys(multi_pass));

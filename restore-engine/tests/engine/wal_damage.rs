@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use etcdr_restore_engine::inspect::{self, Options};
 use etcdr_restore_engine::wal::survey::Survey;
 use etcdr_restore_engine::wal::{Encoder, RecordKind, SEGMENT_NAME};
-use etcdr_schemas::Hidden;
+use etcdr_schemas::NoProgress;
 use etcdr_schemas::report::StopReason::{
     self, CorruptRecord, DataAfterEnd, Gap, TornRecord, Unreadable,
 };
@@ -155,8 +155,8 @@ fn wal_records_inside_a_value_are_never_replayed() {
 #[test]
 fn missing_and_empty_segments_are_reported() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(read_tail(&Survey::of(&dir.path().join("missing")), 0).1, Some(Unreadable));
-    assert_eq!(read_tail(&Survey::of(dir.path()), 0).1, Some(Unreadable));
+    assert_eq!(read_tail(&Survey::from_dir(&dir.path().join("missing")), 0).1, Some(Unreadable));
+    assert_eq!(read_tail(&Survey::from_dir(dir.path()), 0).1, Some(Unreadable));
 
     let first = WalBuilder::from_requests(&requests(3)).bytes();
     let second = dir.path().join("0000000000000001-0000000000000004.wal");
@@ -198,7 +198,7 @@ fn inspect_reports_what_etcd_would_reject_or_erase() {
         std::fs::write(member.join("wal").join(SEGMENT_NAME), segment).unwrap();
 
         let options = Options { meta: None, prefix_depth: 2, top: 10 };
-        let report = inspect::data_dir(dir.path(), None, options, &Hidden).unwrap();
+        let report = inspect::data_dir(dir.path(), None, options, &NoProgress).unwrap();
         let codes = report.findings.iter().map(|finding| finding.code.as_str());
         assert_eq!(codes.filter(|code| code.starts_with("wal.")).collect::<Vec<_>>(), expected);
     }

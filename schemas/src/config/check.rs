@@ -384,7 +384,10 @@ impl LogFormat {
 /// For example, YAML reads `3.10` as the number 3.1 and `no` as `false`, even where a name is
 /// expected.
 #[must_use]
-pub fn understood(mut document: Value, source_text: &dyn Fn(&str) -> Option<String>) -> Value {
+pub fn normalize_values(
+    mut document: Value,
+    source_text: &dyn Fn(&str) -> Option<String>,
+) -> Value {
     let schema = schema_for!(Config).to_value();
     let normalizer = ValueNormalizer { root_schema: &schema, source_text };
 
@@ -614,7 +617,7 @@ mod tests {
     /// YAML text.
     fn normalize_and_parse(document: Value, source_text: &str) -> Config {
         let source_text = (!source_text.is_empty()).then(|| source_text.to_owned());
-        parse(understood(document, &|_| source_text.clone())).unwrap()
+        parse(normalize_values(document, &|_| source_text.clone())).unwrap()
     }
 
     #[test]
@@ -688,7 +691,7 @@ mod tests {
             json!({"cluster": ["a"]}),
             json!({"etcd": "127.0.0.1:2379"}),
         ] {
-            assert_eq!(understood(document.clone(), &|_| None), document);
+            assert_eq!(normalize_values(document.clone(), &|_| None), document);
             assert!(parse(document.clone()).is_err(), "{document}");
         }
     }

@@ -19,7 +19,7 @@ pub enum Runner {
 
 /// A setting that a flag or an environment variable overrides.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Typed {
+pub struct SettingOverride {
     /// The name of the flag, for error messages.
     pub flag: &'static str,
     /// The path of the setting, such as `etcd.dial_timeout`.
@@ -30,7 +30,7 @@ pub struct Typed {
 
 /// An error from resolving a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refused {
+pub enum ResolveConfigError {
     /// The configuration file is invalid.
     File(Vec<Problem>),
     /// The file is valid, but a value from a flag or an environment variable is invalid.
@@ -41,11 +41,15 @@ pub enum Refused {
 /// file.
 ///
 /// # Errors
-/// Returns [`Refused::File`] if the file is invalid, even if an override would replace the invalid
-/// value. Otherwise, returns [`Refused::Typed`] if an override is invalid, with the name of its
-/// flag as the path of the problem.
-pub fn resolve(file: Value, overrides: &[Typed], runner: Runner) -> Result<Config, Refused> {
-    let config = parse(file.clone()).map_err(Refused::File)?;
+/// Returns [`ResolveConfigError::File`] if the file is invalid, even if an override would replace
+/// the invalid value. Otherwise, returns [`ResolveConfigError::Typed`] if an override is invalid,
+/// with the name of its flag as the path of the problem.
+pub fn resolve(
+    file: Value,
+    overrides: &[SettingOverride],
+    runner: Runner,
+) -> Result<Config, ResolveConfigError> {
+    let config = parse(file.clone()).map_err(ResolveConfigError::File)?;
     if runner == Runner::Agent {
         return Ok(config);
     }
@@ -55,8 +59,8 @@ pub fn resolve(file: Value, overrides: &[Typed], runner: Runner) -> Result<Confi
         set_if_absent(&mut document, key, value);
     }
 
-    let selection =
-        select_repository(&config, overrides).map_err(|problem| Refused::Typed(vec![problem]))?;
+    let selection = select_repository(&config, overrides)
+        .map_err(|problem| ResolveConfigError::Typed(vec![problem]))?;
     if let RepositorySelection::Configured(selected) = &selection {
         set_value(&mut document, "repository", serde_json::json!(selected.repository));
         set_value(&mut document, "retention", serde_json::json!(selected.retention));
@@ -77,7 +81,7 @@ pub fn resolve(file: Value, overrides: &[Typed], runner: Runner) -> Result<Confi
             let flag = setting.map(|setting| setting.flag);
             Problem { path: flag.map_or(problem.path, str::to_owned), ..problem }
         };
-        Refused::Typed(problems.into_iter().map(attribute_to_flag).collect())
+        ResolveConfigError::Typed(problems.into_iter().map(attribute_to_flag).collect())
     })?;
 
     match selection {
@@ -110,7 +114,10 @@ enum RepositorySelection {
 
 /// Selects the repository that `--repository` refers to: a configured repository, by name or URL,
 /// or any other URL. Without the flag, selects the primary repository.
-fn select_repository(config: &Config, overrides: &[Typed]) -> Result<RepositorySelection, Problem> {
+fn select_repository(
+    config: &Config,
+    overrides: &[SettingOverride],
+) -> Result<RepositorySelection, Problem> {
     let select_primary = || RepositorySelection::Configured(Box::new(config.clone()));
     let Some(setting) = overrides.iter().find(|setting| setting.key == REPOSITORY_URL_KEY) else {
         return Ok(select_primary());
@@ -125,7 +132,7 @@ fn select_repository(config: &Config, overrides: &[Typed]) -> Result<RepositoryS
         return Ok(RepositorySelection::Configured(Box::new(selected)));
     }
 
-    let primary = has_primary.then(|| config.worked_on());
+    let primary = has_primary.then(|| config.active_repository());
     let configured: Vec<_> =
         primary.into_iter().chain(config.repositories.iter().cloned()).collect();
     if !requested.contains([':', '/']) && !config.repositories.is_empty() {
@@ -191,11 +198,15 @@ mod tests {
     use super::*;
     use crate::units::Span;
 
-    fn flag_override(flag: &'static str, key: &'static str, value: impl Into<Value>) -> Typed {
-        Typed { flag, key, value: value.into() }
+    fn flag_override(
+        flag: &'static str,
+        key: &'static str,
+        value: impl Into<Value>,
+    ) -> SettingOverride {
+        SettingOverride { flag, key, value: value.into() }
     }
 
-    fn resolve_for_command(file: Value, overrides: &[Typed]) -> Config {
+    fn resolve_for_command(file: Value, overrides: &[SettingOverride]) -> Config {
         resolve(file, overrides, Runner::Command).unwrap()
     }
 
@@ -300,7 +311,7 @@ mod tests {
 
         let flags = [flag_override("--repository", "repository.url", "fro")];
         let error = resolve(file.clone(), &flags, Runner::Command).unwrap_err();
-        let Refused::Typed(problems) = error else { panic!("{error:?}") };
+        let ResolveConfigError::Typed(problems) = error else { panic!("{error:?}") };
         assert!(problems[0].what.contains("primary, fra, usb"), "{problems:?}");
 
         // Other flags override the settings of the selected repository.
@@ -316,11 +327,11 @@ mod tests {
         let rate_flag = |value: &str| flag_override("--rate-limit", "capture.rate_limit", value);
 
         let error = resolve(json!({}), &[rate_flag("1KiB")], Runner::Command).unwrap_err();
-        let Refused::Typed(problems) = error else { panic!("{error:?}") };
+        let ResolveConfigError::Typed(problems) = error else { panic!("{error:?}") };
         assert_eq!(problems[0].path, "--rate-limit");
 
         let file = json!({"capture": {"rate_limit": "1KiB"}});
         let error = resolve(file, &[rate_flag("1MiB")], Runner::Command).unwrap_err();
-        assert!(matches!(error, Refused::File(_)), "{error:?}");
+        assert!(matches!(error, ResolveConfigError::File(_)), "{error:?}");
     }
 }

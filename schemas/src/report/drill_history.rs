@@ -121,7 +121,7 @@ impl DrillStage {
 
     /// Returns `true` if the step counts toward the recovery time. Only the final checks do not.
     #[must_use]
-    pub const fn is_way_back(self) -> bool {
+    pub const fn is_recovery_step(self) -> bool {
         !matches!(self, Self::Checks)
     }
 }
@@ -139,7 +139,12 @@ impl DrillRun {
         Some(ProvenRestore {
             snapshot: self.snapshot.clone()?,
             rto_seconds,
-            steps: self.steps.iter().copied().filter(|timing| timing.step.is_way_back()).collect(),
+            steps: self
+                .steps
+                .iter()
+                .copied()
+                .filter(|timing| timing.step.is_recovery_step())
+                .collect(),
             rpo: self.rpo,
             members: self.members,
             etcd_version: self.etcd_version.clone(),

@@ -55,7 +55,7 @@ pub struct StreamPart {
 impl StreamPart {
     /// Creates the range of a timeline that has only its base snapshot and no segments.
     #[must_use]
-    pub fn none(history: HistoryId, base: SnapshotId) -> Self {
+    pub fn from_base_snapshot(history: HistoryId, base: SnapshotId) -> Self {
         let revision = base.revision();
         let time = base.time();
 

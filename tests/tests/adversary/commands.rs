@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_tests::process::Said;
+use etcdr_tests::process::CommandOutput;
 use serde_json::{Value, json};
 
 use crate::scenario::Host;
@@ -80,7 +80,7 @@ impl TestedCommand {
         }
     }
 
-    fn run(self, host: &Host<'_>) -> Said {
+    fn run(self, host: &Host<'_>) -> CommandOutput {
         let target = host.home.join("m0").display().to_string();
         let args: &[&str] = match self {
             Self::List => &["snapshot", "list"],
@@ -136,7 +136,11 @@ impl TestedCommand {
     }
 
     /// Runs the command and classifies its outcome by comparing it with `baseline`.
-    pub(crate) fn run_and_classify(self, host: &Host<'_>, baseline: &Baseline) -> (Outcome, Said) {
+    pub(crate) fn run_and_classify(
+        self,
+        host: &Host<'_>,
+        baseline: &Baseline,
+    ) -> (Outcome, CommandOutput) {
         let before = manifest_keys(host);
         let output = self.run(host);
 
@@ -158,7 +162,12 @@ impl TestedCommand {
     }
 
     /// Classifies the outcome of a command that succeeded.
-    fn classify_success(self, host: &Host<'_>, baseline: &Baseline, output: &Said) -> Outcome {
+    fn classify_success(
+        self,
+        host: &Host<'_>,
+        baseline: &Baseline,
+        output: &CommandOutput,
+    ) -> Outcome {
         let facts = self.facts(&output.json());
         let has_new_warning = output.code != baseline.code
             || !normalized_stderr_lines(output).is_subset(&baseline.stderr_lines);
@@ -211,7 +220,7 @@ fn map_array(items: &Value, extract: impl Fn(&Value) -> Value) -> Value {
 }
 
 /// Returns the lines of stderr without the numbers and units that vary between runs.
-fn normalized_stderr_lines(output: &Said) -> BTreeSet<String> {
+fn normalized_stderr_lines(output: &CommandOutput) -> BTreeSet<String> {
     let normalize = |line: &str| {
         let line: String = line
             .chars()

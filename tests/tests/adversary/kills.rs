@@ -8,10 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::{Backup, files_under};
-use etcdr_tests::clock::next_second;
+use etcdr_tests::backup::{BackupFixture, files_under};
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{namespaces, rounds, versions};
@@ -58,7 +58,7 @@ const COMMANDS: [WritingCommand; 13] = [
 
 /// A signed repository and a running etcd, on which commands are killed.
 struct KillFixture {
-    backup: Backup,
+    backup: BackupFixture,
     /// The directory for output files, which is emptied before each round.
     output_dir: PathBuf,
     cluster: Cluster,
@@ -67,35 +67,35 @@ struct KillFixture {
 impl KillFixture {
     /// Creates the fixture, with the repository and the output directory on `disk` if one is given.
     fn new(disk: Option<&Path>) -> Self {
-        let mut backup = Backup::without_repository();
+        let mut backup = BackupFixture::without_repository();
         let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
         write_bulk(&cluster, 41, 4);
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
 
         let disk = disk.map_or_else(|| backup.dir().to_owned(), Path::to_owned);
         backup.repository = format!("file://{}", disk.join("repository").display());
-        backup.set("ETCDR_REPOSITORY", &backup.repository.clone());
-        backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
-        backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
-        backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+        backup.set_env("ETCDR_REPOSITORY", &backup.repository.clone());
+        backup.set_env("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+        backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+        backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
 
         let fixture = Self { backup, output_dir: disk.join("out"), cluster };
         fixture.ensure_snapshots();
-        fixture.backup.run(&["snapshot", "export", "latest", "file.db"]).ok();
+        fixture.backup.run(&["snapshot", "export", "latest", "file.db"]).assert_ok();
         fixture
     }
 
     /// Saves snapshots until there are four, so that the deleting commands have some to remove.
     fn ensure_snapshots(&self) {
-        while self.backup.ids().len() < 4 {
-            next_second();
+        while self.backup.snapshot_ids().len() < 4 {
+            wait_for_next_second();
             self.backup.save();
         }
     }
 
     /// Returns the arguments of `command` with the placeholders filled in.
     fn expand_args(&self, command: &WritingCommand) -> Vec<String> {
-        let ids = self.backup.ids();
+        let ids = self.backup.snapshot_ids();
         let recipient = self.backup.recipient();
         let output_dir = self.output_dir.display().to_string();
 
@@ -128,7 +128,7 @@ impl KillFixture {
         let mut running = self.backup.spawn(&args);
         let micros = u64::try_from(max_delay.as_micros()).unwrap();
         std::thread::sleep(Duration::from_micros(rng.next_u64() % micros));
-        let was_running = running.alive();
+        let was_running = running.is_running();
         running.kill();
         let context = format!("{}: {}", command.name, running.log());
         filler.iter().for_each(|filler| drop(fs::remove_file(filler)));
@@ -137,7 +137,7 @@ impl KillFixture {
         let lost = before.difference(&after).count();
         assert!(lost == 0 || command.deletes_snapshots, "{context}: {before:?} {after:?}");
         for id in &after {
-            self.backup.run(&["verify", id, "--level", "object"]).ok();
+            self.backup.run(&["verify", id, "--level", "object"]).assert_ok();
         }
         self.assert_no_partial_files(&context);
 
@@ -149,11 +149,11 @@ impl KillFixture {
     }
 
     fn ids(&self) -> BTreeSet<String> {
-        self.backup.ids().into_iter().collect()
+        self.backup.snapshot_ids().into_iter().collect()
     }
 
     /// Returns `true` if the killed run completed its work, which explains why the rerun failed.
-    fn was_completed(&self, command: &WritingCommand, rerun: &Said) -> bool {
+    fn was_completed(&self, command: &WritingCommand, rerun: &CommandOutput) -> bool {
         let exists = |name: &str| self.output_dir.join(name).exists();
         match command.name {
             "export" => exists("out.db"),
@@ -170,7 +170,7 @@ impl KillFixture {
         let export = self.output_dir.join("out.db");
         if export.exists() {
             let file = export.display().to_string();
-            self.backup.run(&["verify", "--file", &file, "--level", "content"]).ok();
+            self.backup.run(&["verify", "--file", &file, "--level", "content"]).assert_ok();
         }
 
         // An incomplete set of keys has a marker file, which lets the next run remove it.
@@ -259,11 +259,11 @@ fn rerun_on_small_disk(dir: &Path, count: usize, seed: u64) {
     unshare.args(["-Urm", "/bin/sh", "-uc", script, "sh"]);
     unshare.arg(std::env::current_exe().unwrap()).arg(dir);
     unshare.arg(std::thread::current().name().unwrap());
-    unshare.env("SMALL_DISK", dir).env("ETCDR_BIN", etcdr_tests::backup::etcdr());
+    unshare.env("SMALL_DISK", dir).env("ETCDR_BIN", etcdr_tests::backup::etcdr_binary());
     unshare.env("ETCDR_TEST_ROUNDS", count.to_string());
     unshare.env("ETCDR_TEST_SEED", seed.to_string());
 
-    let output = finish(&mut unshare, &[]).ok();
+    let output = run_to_exit(&mut unshare, &[]).assert_ok();
     assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");
     eprintln!("{}", output.stderr);
 }

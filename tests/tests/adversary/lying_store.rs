@@ -10,13 +10,13 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::clock::next_second;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::process::Said;
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::rounds;
-use etcdr_tests::s3::S3;
-use etcdr_tests::silent_faults::{Kind, Lie, Work};
+use etcdr_tests::s3::S3Server;
+use etcdr_tests::silent_faults::{SilentFault, StoreOperation, StoredObjectKind};
 use etcdr_tests::versions;
 use serde_json::Value;
 
@@ -46,8 +46,8 @@ const CONCURRENCY: usize = 6;
 
 /// An S3 repository with snapshots and a host with local state for it. Both can be reset.
 struct StoreFixture {
-    s3: S3,
-    backup: Backup,
+    s3: S3Server,
+    backup: BackupFixture,
     held_id: String,
     unheld_id: String,
     recipient: String,
@@ -56,24 +56,24 @@ struct StoreFixture {
 
 impl StoreFixture {
     fn new(cluster: &Cluster) -> Self {
-        let s3 = S3::start();
-        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-        backup.watch(cluster);
-        backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
-        backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
-        backup.run(&["repository", "sign"]).ok();
+        let s3 = S3Server::start();
+        let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+        backup.use_cluster(cluster);
+        backup.set_env("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+        backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+        backup.run(&["repository", "sign"]).assert_ok();
 
         let save = || {
-            next_second();
+            wait_for_next_second();
             backup.save()
         };
         let held_id = save();
         let unheld_id = save();
         save();
-        backup.run(&["snapshot", "hold", &held_id, "--reason", "a test"]).ok();
+        backup.run(&["snapshot", "hold", &held_id, "--reason", "a test"]).assert_ok();
 
         let snapshot_file = backup.path("file.db");
-        backup.run(&["snapshot", "export", "latest", &snapshot_file]).ok();
+        backup.run(&["snapshot", "export", "latest", &snapshot_file]).assert_ok();
         let config = format!(
             "repository:\n  url: {}\n  retry_for: 200ms\netcd:\n  endpoint: {}\n",
             s3.url(),
@@ -91,7 +91,7 @@ impl StoreFixture {
 
     /// Returns each directory that a command may change, with the location of its saved copy.
     fn saved_dirs(&self) -> [(PathBuf, PathBuf); 2] {
-        let store = self.s3.bucket().parent().unwrap().to_owned();
+        let store = self.s3.bucket_dir().parent().unwrap().to_owned();
         let local_state = PathBuf::from(self.backup.path(".local"));
         let saved_copy = |name: &str| PathBuf::from(self.backup.path(name));
         [(store, saved_copy("kept-store")), (local_state, saved_copy("kept-memory"))]
@@ -117,7 +117,7 @@ impl StoreFixture {
         format!("{dir}/m")
     }
 
-    fn run(&self, command_index: usize) -> Said {
+    fn run(&self, command_index: usize) -> CommandOutput {
         let expand = |arg: &&str| match *arg {
             "{recipient}" => self.recipient.clone(),
             "{held}" => self.held_id.clone(),
@@ -129,7 +129,7 @@ impl StoreFixture {
 
         let (name, args) = COMMANDS[command_index];
         if name == "init" {
-            fs::remove_file(self.s3.bucket().join("etcd/etcdr.json")).unwrap();
+            fs::remove_file(self.s3.bucket_dir().join("etcd/etcdr.json")).unwrap();
         }
         let args: Vec<_> = args.iter().map(expand).chain(["-o".into(), "json".into()]).collect();
         self.backup.run(&args.iter().map(String::as_str).collect::<Vec<_>>())
@@ -137,7 +137,7 @@ impl StoreFixture {
 
     /// Returns `true` if the repository and the output files match the success that the command
     /// reported. No fault may be active.
-    fn is_report_accurate(&self, command_index: usize, output: &Said) -> bool {
+    fn is_report_accurate(&self, command_index: usize, output: &CommandOutput) -> bool {
         let list = self.backup.run(&["snapshot", "list", "-o", "json"]);
         if !matches!(list.code, 0 | 3) {
             return false;
@@ -197,7 +197,7 @@ impl StoreFixture {
 }
 
 /// A row of the outcome table: an index into [`COMMANDS`], a request type and a kind of object.
-type FaultCase = (usize, Work, Kind);
+type FaultCase = (usize, StoreOperation, StoredObjectKind);
 
 /// By default, only one in this many cases runs. Set `ETCDR_TEST_ROUNDS` to run all of them.
 const DEFAULT_CASE_STRIDE: usize = 7;
@@ -218,9 +218,9 @@ fn silent_storage_faults_never_cause_false_success() {
     let mut cases: Vec<FaultCase> = Vec::new();
     for command_index in 0..COMMANDS.len() {
         let fixture = &fixtures[0];
-        fixture.s3.quirks.lies.asked();
+        fixture.s3.quirks.silent_faults.take_requests();
         let output = fixture.run(command_index);
-        let requests = fixture.s3.quirks.lies.asked();
+        let requests = fixture.s3.quirks.silent_faults.take_requests();
         assert!(
             matches!(output.code, 0 | 3) && fixture.is_report_accurate(command_index, &output),
             "{output:?}"
@@ -266,13 +266,13 @@ fn silent_storage_faults_never_cause_false_success() {
 fn run_with_each_fault(
     fixture: &StoreFixture,
     (command_index, operation, kind): &FaultCase,
-) -> Vec<(Lie, &'static str)> {
-    let faults = Lie::ALL.into_iter().filter(|fault| fault.about() == *operation);
+) -> Vec<(SilentFault, &'static str)> {
+    let faults = SilentFault::ALL.into_iter().filter(|fault| fault.operation() == *operation);
     let run_with_fault = |fault| {
         let context = format!("{}: {fault:?} {kind}", COMMANDS[*command_index].0);
-        fixture.s3.quirks.lies.tell(fault, kind);
+        fixture.s3.quirks.silent_faults.inject(fault, kind);
         let output = fixture.run(*command_index);
-        let times_fired = fixture.s3.quirks.lies.repent();
+        let times_fired = fixture.s3.quirks.silent_faults.stop_injecting();
         if std::env::var_os("ETCDR_TEST_SHOW").is_some() {
             let list = fixture.backup.run(&["snapshot", "list"]);
             eprintln!("{context}: {output:?}\nthen {list:?}");
@@ -305,7 +305,7 @@ fn case_label((command_index, operation, kind): &FaultCase) -> String {
     format!("{:<9}{operation:<8}{:<28}", COMMANDS[*command_index].0, kind.to_string())
 }
 
-fn render_table(results: &BTreeMap<FaultCase, Vec<(Lie, &'static str)>>) -> String {
+fn render_table(results: &BTreeMap<FaultCase, Vec<(SilentFault, &'static str)>>) -> String {
     let mut text = String::new();
     for (case, outcomes) in results {
         text.push_str(&case_label(case));

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::scenario::edit_json;
 
 /// A running agent with a signed repository and an etcd cluster.
 struct AgentFixture {
-    backup: Backup,
+    backup: BackupFixture,
     agent: Agent,
     socket: String,
     _cluster: Cluster,
@@ -23,20 +23,20 @@ struct AgentFixture {
 impl AgentFixture {
     /// Starts an agent and waits for its first snapshot. Its schedule takes no further snapshots.
     fn new() -> Self {
-        let mut backup = Backup::without_repository();
+        let mut backup = BackupFixture::without_repository();
         let keys = ["signing.key", "signing.pub"].map(|name| backup.path(&format!("keys/{name}")));
-        backup.set("ETCDR_SIGNING_KEY", &keys[0]);
-        backup.set("ETCDR_PUBLIC_KEY", &keys[1]);
-        backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+        backup.set_env("ETCDR_SIGNING_KEY", &keys[0]);
+        backup.set_env("ETCDR_PUBLIC_KEY", &keys[1]);
+        backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
 
         let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
         let mut agent = Agent::new(&backup, "a", cluster.endpoint(), "@yearly");
         agent.config["repository"]["signing_key"] = json!(keys[0]);
         agent.config["repository"]["public_key"] = json!(keys[1]);
         agent.config["agent"]["state_dir"] = json!(backup.path("state"));
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
-        agent.says(wording("log.snapshot-saved"));
+        agent.wait_for_log(wording("log.snapshot-saved"));
 
         let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
         let fixture = Self { backup, agent, socket, _cluster: cluster };
@@ -51,7 +51,7 @@ impl AgentFixture {
     /// Pauses and resumes the agent, which makes it list the repository immediately.
     fn trigger_listing(&self) {
         for subcommand in ["pause", "resume"] {
-            self.backup.run(&["agent", subcommand, "--all", "--agent", &self.socket]).ok();
+            self.backup.run(&["agent", subcommand, "--all", "--agent", &self.socket]).assert_ok();
         }
     }
 
@@ -65,7 +65,11 @@ impl AgentFixture {
     /// Waits until the agent's status satisfies `condition`, without triggering a listing.
     #[track_caller]
     fn wait_for_status(&self, description: &str, condition: impl Fn(&Value) -> bool) {
-        until(description, || condition(&self.agent.status()), || self.agent.status().to_string());
+        wait_until(
+            description,
+            || condition(&self.agent.status()),
+            || self.agent.status().to_string(),
+        );
     }
 }
 
@@ -77,7 +81,7 @@ fn has_warning(status: &Value, code: &str) -> bool {
 #[ignore = "extended: slow"]
 fn running_agent_detects_tampering_with_its_repository() {
     let fixture = AgentFixture::new();
-    let id = fixture.backup.ids().remove(0);
+    let id = fixture.backup.snapshot_ids().remove(0);
     let saved_copy = fixture.backup.path("kept");
     let images = fixture.cluster_dir().join("images");
     crate::scenario::copy_tree(&fixture.cluster_dir(), saved_copy.as_ref());
@@ -98,7 +102,7 @@ fn running_agent_detects_tampering_with_its_repository() {
     // every minute, or every 10 s while paused. The sleep lets the listing that the pause triggers
     // finish first.
     let run_agent_command = |subcommand| {
-        fixture.backup.run(&["agent", subcommand, "--all", "--agent", &fixture.socket]).ok()
+        fixture.backup.run(&["agent", subcommand, "--all", "--agent", &fixture.socket]).assert_ok()
     };
     run_agent_command("pause");
     std::thread::sleep(std::time::Duration::from_secs(2));
@@ -108,9 +112,9 @@ fn running_agent_detects_tampering_with_its_repository() {
     });
     run_agent_command("resume");
 
-    let page = fixture.agent.get("/").1;
+    let page = fixture.agent.http_get("/").1;
     assert!(page.contains(wording("status.snapshot-data-missing")), "{page}");
-    assert!(fixture.agent.get("/metrics").1.contains("etcdr_on_target 0"));
+    assert!(fixture.agent.http_get("/metrics").1.contains("etcdr_on_target 0"));
 
     crate::scenario::copy_tree(saved_copy.as_ref(), &fixture.cluster_dir());
     fixture.refresh_and_wait("it is over", |status| {

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use etcdr_operations::state::StateFolder;
 use etcdr_schemas::SnapshotId;
-use etcdr_tests::backup::{Backup, etcdr, files_under};
-use etcdr_tests::clock::next_second;
+use etcdr_tests::backup::{BackupFixture, etcdr_binary, files_under};
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::versions;
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ const LOCAL_STATE_DIR: &str = ".local/state/etcdr";
 
 /// The etcd cluster and the repositories that all attacks in a test share.
 pub(crate) struct Scenario {
-    backup: Backup,
+    backup: BackupFixture,
     pub(crate) cluster: Cluster,
     /// The IDs of all saved snapshots, oldest first. The second snapshot has been deleted.
     pub(crate) snapshot_ids: Vec<SnapshotId>,
@@ -60,9 +60,9 @@ impl RepositoryVariant {
 
 impl Scenario {
     pub(crate) fn new() -> Self {
-        let mut backup = Backup::without_repository();
+        let mut backup = BackupFixture::without_repository();
         let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
 
         let mut scenario =
             Self { backup, cluster, snapshot_ids: Vec::new(), next_host_id: AtomicUsize::new(0) };
@@ -72,7 +72,7 @@ impl Scenario {
         scenario
             .backup
             .run(&["init", "--recipient", &own_recipient, "--recipient", &attacker_recipient])
-            .ok();
+            .assert_ok();
 
         scenario.add_early_snapshots();
         copy_tree(
@@ -90,8 +90,8 @@ impl Scenario {
         self.save();
         self.save();
         let first = self.snapshot_ids[0].to_string();
-        self.backup.run(&["snapshot", "hold", &first, "--reason", "for a while"]).ok();
-        self.backup.run(&["audit", "--level", "manifest"]).ok();
+        self.backup.run(&["snapshot", "hold", &first, "--reason", "for a while"]).assert_ok();
+        self.backup.run(&["audit", "--level", "manifest"]).assert_ok();
     }
 
     /// Removes the attacker from the recipients. The earlier list, which includes the attacker,
@@ -100,22 +100,22 @@ impl Scenario {
         edit_json(&self.root(RepositoryVariant::Current).join("etcdr.json"), |info| {
             info["recipients"] = json!([own_recipient]);
         });
-        next_second();
-        self.backup.run(&["repository", "accept", "--recipient", own_recipient]).ends_with(3);
-        self.backup.run(&["repository", "sign"]).ok();
+        wait_for_next_second();
+        self.backup.run(&["repository", "accept", "--recipient", own_recipient]).assert_code(3);
+        self.backup.run(&["repository", "sign"]).assert_ok();
     }
 
     /// Adds more snapshots, a deletion, a hold and an audit report, and fills a second cluster.
     fn add_later_snapshots(&mut self) {
         let first = self.snapshot_ids[0].to_string();
         let second = self.snapshot_ids[1].to_string();
-        self.backup.run(&["snapshot", "hold", &first, "--release"]).ok();
+        self.backup.run(&["snapshot", "hold", &first, "--release"]).assert_ok();
         (0..3).for_each(|_| self.save());
-        self.backup.run(&["snapshot", "delete", &second, "--yes"]).ok();
+        self.backup.run(&["snapshot", "delete", &second, "--yes"]).assert_ok();
         let held = self.snapshot_ids[2].to_string();
-        self.backup.run(&["snapshot", "hold", &held, "--reason", "before the upgrade"]).ok();
-        self.backup.run(&["prune", "--keep-last", "10"]).ok();
-        self.backup.run(&["audit", "--level", "object"]).ok();
+        self.backup.run(&["snapshot", "hold", &held, "--reason", "before the upgrade"]).assert_ok();
+        self.backup.run(&["prune", "--keep-last", "10"]).assert_ok();
+        self.backup.run(&["audit", "--level", "object"]).assert_ok();
         create_object_of_each_kind("other", &|args| self.backup.run(args));
     }
 
@@ -123,8 +123,8 @@ impl Scenario {
         let count = self.snapshot_ids.len().to_string();
         // Give each snapshot a different size.
         let value = Rng(7).bytes(400 * (1 + self.snapshot_ids.len()));
-        self.cluster.ctl_with(&["put", &format!("/registry/pods/{count}")], &value);
-        next_second();
+        self.cluster.ctl_with_stdin(&["put", &format!("/registry/pods/{count}")], &value);
+        wait_for_next_second();
         self.snapshot_ids.push(self.backup.save().parse().unwrap());
     }
 
@@ -143,7 +143,7 @@ impl Scenario {
                     command.env("ETCDR_SIGNING_KEY", self.backup.path("stranger/signing.key"));
                     command.env("ETCDR_PUBLIC_KEY", self.backup.path("stranger/signing.pub"));
                 }
-                finish(&mut command, &[]).ok()
+                run_to_exit(&mut command, &[]).assert_ok()
             };
 
             run(&["init", "--recipient", &recipient]);
@@ -158,7 +158,7 @@ impl Scenario {
             }
 
             let value = Rng(8).bytes(9_000 * variant.name().len());
-            self.cluster.ctl_with(&["put", "/registry/secrets/evil"], &value);
+            self.cluster.ctl_with_stdin(&["put", "/registry/secrets/evil"], &value);
             create_object_of_each_kind("default", &run);
         }
         self.cluster.ctl(&["del", "/registry/secrets/evil"]);
@@ -167,14 +167,14 @@ impl Scenario {
     fn use_signing_keys(&mut self, keys_dir: &str) {
         let signing_key = self.backup.path(&format!("{keys_dir}/signing.key"));
         let public_key = self.backup.path("keys/signing.pub");
-        self.backup.set("ETCDR_SIGNING_KEY", &signing_key);
-        self.backup.set("ETCDR_PUBLIC_KEY", &public_key);
+        self.backup.set_env("ETCDR_SIGNING_KEY", &signing_key);
+        self.backup.set_env("ETCDR_PUBLIC_KEY", &public_key);
     }
 
     /// Generates the attacker's keys and returns the attacker's recipient.
     fn generate_attacker_keys(&self) -> String {
         let dir = self.backup.path("stranger");
-        self.backup.run(&["keygen", "--dir", &dir]).ok();
+        self.backup.run(&["keygen", "--dir", &dir]).assert_ok();
         let text = fs::read_to_string(format!("{dir}/recipient.txt")).unwrap();
         text.lines().find(|line| line.starts_with("age1")).unwrap().trim().to_owned()
     }
@@ -219,7 +219,7 @@ impl Scenario {
                 PathBuf::from(self.backup.path(LOCAL_STATE_DIR)).join("repositories");
             let genuine_state = genuine_state.read_dir().unwrap().next().unwrap().unwrap().path();
             let host_state =
-                StateFolder::of(&home.join(LOCAL_STATE_DIR), &file_url(&root), &BTreeMap::new());
+                StateFolder::new(&home.join(LOCAL_STATE_DIR), &file_url(&root), &BTreeMap::new());
             copy_tree(&genuine_state, host_state.pin_file().parent().unwrap());
         }
         Host { scenario: self, profile, home, root }
@@ -227,13 +227,13 @@ impl Scenario {
 }
 
 /// Runs commands that leave an object of each kind under `cluster`.
-fn create_object_of_each_kind(cluster: &str, run: &dyn Fn(&[&str]) -> Said) {
+fn create_object_of_each_kind(cluster: &str, run: &dyn Fn(&[&str]) -> CommandOutput) {
     let run = |args: &[&str]| {
-        let output = run(&[&["--cluster", cluster], args].concat()).ok();
+        let output = run(&[&["--cluster", cluster], args].concat()).assert_ok();
         output.stdout_text().trim().to_owned()
     };
     let save = || {
-        next_second();
+        wait_for_next_second();
         run(&["snapshot", "save"])
     };
 
@@ -263,13 +263,13 @@ pub(crate) struct Host<'a> {
 }
 
 impl Host<'_> {
-    pub(crate) fn run(&self, args: &[&str]) -> Said {
-        finish(&mut self.command(args), &[])
+    pub(crate) fn run(&self, args: &[&str]) -> CommandOutput {
+        run_to_exit(&mut self.command(args), &[])
     }
 
     fn command(&self, args: &[&str]) -> Command {
         let key_path = |name: &str| self.scenario.backup.path(&format!("keys/{name}"));
-        let mut command = command(etcdr());
+        let mut command = command(etcdr_binary());
         command.args(args).env("HOME", &self.home).env("TMPDIR", &self.home);
         command.current_dir(&self.home).env("ETCDR_REPOSITORY", file_url(&self.root));
         command.env("ETCDR_IDENTITY", key_path("identity.txt"));

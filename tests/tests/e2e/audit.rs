@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etcdr_operations::audit::kinds;
-use etcdr_tests::backup::{Backup, assert_valid, files_under};
-use etcdr_tests::clock::next_second;
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
-use etcdr_tests::s3::{Rule, S3};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
+use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
+use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::{Method, StatusCode};
@@ -25,30 +25,30 @@ const CONTENT_AND_DEEPER: &[&str] = &["content", "structure", "semantic"];
 
 /// A repository without defects that contains three signed snapshots of a live cluster.
 struct HealthyRepository {
-    backup: Backup,
+    backup: BackupFixture,
     /// The snapshot IDs, oldest first.
     ids: Vec<String>,
     /// The members of the cluster, which is no longer running.
-    members: Vec<MemberAt>,
+    members: Vec<TestMember>,
 }
 
 impl HealthyRepository {
     fn new() -> Self {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
         let key = backup.path("keys/signing.key");
-        backup.set("ETCDR_SIGNING_KEY", &key);
+        backup.set_env("ETCDR_SIGNING_KEY", &key);
 
         let mut ids = Vec::new();
         for round in 0..3 {
             cluster.ctl(&["put", "/registry/x", &round.to_string()]);
             ids.push(backup.save());
             // Snapshot IDs have a resolution of one second.
-            next_second();
+            wait_for_next_second();
         }
 
-        backup.unset("ETCDR_SIGNING_KEY");
+        backup.unset_env("ETCDR_SIGNING_KEY");
         Self { backup, ids, members: cluster.members.clone() }
     }
 
@@ -132,7 +132,7 @@ impl RepositoryCopy<'_> {
         edit_bytes(&self.manifest(0), |_| {});
     }
 
-    fn audit(&self, args: &[&str]) -> etcdr_tests::process::Said {
+    fn audit(&self, args: &[&str]) -> etcdr_tests::process::CommandOutput {
         let url = format!("file://{}", self.root.display());
         let args = [&["audit", "--repository", &url, "--output", "json"], args].concat();
         let mut command = self.base.backup.command(&args);
@@ -142,7 +142,7 @@ impl RepositoryCopy<'_> {
                 value => command.env(name, value),
             };
         }
-        etcdr_tests::process::finish(&mut command, &[])
+        etcdr_tests::process::run_to_exit(&mut command, &[])
     }
 
     /// Runs an audit at `level` and returns its finding codes and exit code.
@@ -160,7 +160,7 @@ impl RepositoryCopy<'_> {
 
 /// Validates an audit report, and returns its finding codes together with `exit_code`.
 fn finding_codes(report: &Value, exit_code: i32) -> (BTreeSet<String>, i32) {
-    assert_valid(report);
+    assert_matches_schema(report);
     let counts = report["counts"].as_object().unwrap_or_else(|| panic!("no counts in {report}"));
     (counts.keys().cloned().collect(), exit_code)
 }
@@ -210,7 +210,7 @@ fn trust_cases() -> Vec<DefectCase> {
         }),
         DefectCase("snapshot.missing", ALL_LEVELS, 3, &[], |repo| {
             let url = format!("file://{}", repo.root.display());
-            repo.base.backup.run(&["--repository", &url, "snapshot", "show"]).ok();
+            repo.base.backup.run(&["--repository", &url, "snapshot", "show"]).assert_ok();
             for path in [repo.manifest(2), repo.signature(2), repo.image(2)] {
                 std::fs::remove_file(path).unwrap();
             }
@@ -379,12 +379,12 @@ fn object_cases() -> Vec<DefectCase> {
 fn report_cases() -> Vec<DefectCase> {
     vec![
         DefectCase("report.unsigned", ALL_LEVELS, 0, &[], |repo| {
-            repo.audit(&[]).ok();
+            repo.audit(&[]).assert_ok();
             repo.require_signatures();
         }),
         DefectCase("report.signature", ALL_LEVELS, 20, &[], |repo| {
             let key = repo.base.backup.path("keys/signing.key");
-            repo.audit(&["--signing-key", &key]).ok();
+            repo.audit(&["--signing-key", &key]).assert_ok();
             repo.require_signatures();
             let reports = repo.root.join("default/reports/audits");
             let report = files_under(&reports).into_iter().find(|name| name.ends_with(".json"));
@@ -408,7 +408,10 @@ fn save_after_data_loss(repo: &mut RepositoryCopy<'_>) {
     for member in &mut members {
         member.data_dir = repo.root.with_extension(&member.name);
     }
-    save_from(repo, &Cluster::boot(versions::newest(), members, Extra::default()));
+    save_from(
+        repo,
+        &Cluster::from_members(versions::newest(), members, ClusterSettings::default()),
+    );
 }
 
 fn save_from(repo: &RepositoryCopy<'_>, cluster: &Cluster) {
@@ -417,7 +420,7 @@ fn save_from(repo: &RepositoryCopy<'_>, cluster: &Cluster) {
     repo.base
         .backup
         .run(&["--repository", &url, "snapshot", "save", "--endpoints", &endpoint])
-        .ok();
+        .assert_ok();
 }
 
 /// Replaces the copy with a repository that has one unencrypted snapshot and was given recipients
@@ -426,13 +429,13 @@ fn save_before_enabling_encryption(repo: &mut RepositoryCopy<'_>) {
     let backup = &repo.base.backup;
     let file = backup.path("plain.db");
     if !Path::new(&file).exists() {
-        backup.run(&["snapshot", "export", "latest", &file]).ok();
+        backup.run(&["snapshot", "export", "latest", &file]).assert_ok();
     }
 
     std::fs::remove_dir_all(&repo.root).unwrap();
     let url = format!("file://{}", repo.root.display());
-    backup.run(&["--repository", &url, "init", "--no-encryption"]).ok();
-    backup.run(&["--repository", &url, "snapshot", "import", &file]).ok();
+    backup.run(&["--repository", &url, "init", "--no-encryption"]).assert_ok();
+    backup.run(&["--repository", &url, "snapshot", "import", &file]).assert_ok();
 
     let info_file = repo.root.join("etcdr.json");
     let mut value: Value = serde_json::from_slice(&std::fs::read(&info_file).unwrap()).unwrap();
@@ -440,7 +443,9 @@ fn save_before_enabling_encryption(repo: &mut RepositoryCopy<'_>) {
     value["unencrypted"] = json!(false);
     std::fs::write(info_file, serde_json::to_vec(&value).unwrap()).unwrap();
     let recipient = backup.recipient();
-    backup.run(&["--repository", &url, "repository", "accept", "--recipient", &recipient]).ok();
+    backup
+        .run(&["--repository", &url, "repository", "accept", "--recipient", &recipient])
+        .assert_ok();
 }
 
 /// The codes that need a different storage backend or a different way to inject the defect. Except
@@ -505,7 +510,7 @@ fn audit_reports_several_defects_at_once_and_passes_the_intact_snapshot() {
     flip_middle_bit(&repo.image(1));
     repo.write("default/README", b"x");
 
-    let output = repo.audit(&["--level", "structure"]).ends_with(20);
+    let output = repo.audit(&["--level", "structure"]).assert_code(20);
     let report = output.json();
     for code in ["manifest.damaged", "object.damaged", "object.unknown"] {
         assert_eq!(report["counts"][code], 1, "{report}");
@@ -525,11 +530,11 @@ fn audit_reports_several_defects_at_once_and_passes_the_intact_snapshot() {
 
 #[test]
 fn inaccessible_snapshot_data_is_reported_as_unchecked() {
-    let rule: Rule = Arc::new(|method: &Method, path: &str| {
+    let rule: RequestFilter = Arc::new(|method: &Method, path: &str| {
         (*method == Method::HEAD && path.contains("/images/")).then_some(StatusCode::FORBIDDEN)
     });
     let base = HealthyRepository::new();
-    let s3 = S3::start_with(rule, None);
+    let s3 = S3Server::start_with(rule, None);
     let backup = copy_to_s3(&base, &s3);
 
     for (level, reported) in LEVELS.into_iter().zip([false, true, true, true, true]) {
@@ -542,37 +547,39 @@ fn inaccessible_snapshot_data_is_reported_as_unchecked() {
 
 #[test]
 fn report_is_printed_even_if_it_cannot_be_stored() {
-    let rule: Rule = Arc::new(|method: &Method, path: &str| {
+    let rule: RequestFilter = Arc::new(|method: &Method, path: &str| {
         (*method == Method::PUT && path.contains("/reports/")).then_some(StatusCode::FORBIDDEN)
     });
     let base = HealthyRepository::new();
-    let s3 = S3::start_with(rule, None);
+    let s3 = S3Server::start_with(rule, None);
     let backup = copy_to_s3(&base, &s3);
-    let objects_before = s3.objects();
+    let objects_before = s3.object_keys();
 
-    let output =
-        backup.run(&["audit", "-o", "json"]).ends_with(3).saying(wording("storage.denied"));
+    let output = backup
+        .run(&["audit", "-o", "json"])
+        .assert_code(3)
+        .assert_stderr(wording("storage.denied"));
     let (codes, _) = finding_codes(&output.json(), output.code);
     assert_eq!(codes, BTreeSet::from(["report.unwritten".to_owned()]));
     assert_eq!(output.json()["totals"]["good"], 3);
-    assert_eq!(s3.objects(), objects_before);
+    assert_eq!(s3.object_keys(), objects_before);
 
-    backup.run(&["audit", "--no-report"]).ok();
-    assert_eq!(s3.objects(), objects_before);
+    backup.run(&["audit", "--no-report"]).assert_ok();
+    assert_eq!(s3.object_keys(), objects_before);
 }
 
 /// Copies the repository into the bucket of `s3`, and returns a fixture that uses the copy.
-fn copy_to_s3(base: &HealthyRepository, s3: &S3) -> Backup {
-    let mut backup = Backup::without_repository();
-    backup.set("ETCDR_REPOSITORY", &s3.url());
-    backup.set("ETCDR_IDENTITY", &base.backup.path("keys/identity.txt"));
+fn copy_to_s3(base: &HealthyRepository, s3: &S3Server) -> BackupFixture {
+    let mut backup = BackupFixture::without_repository();
+    backup.set_env("ETCDR_REPOSITORY", &s3.url());
+    backup.set_env("ETCDR_IDENTITY", &base.backup.path("keys/identity.txt"));
     for (name, value) in s3.env(&s3.address) {
-        backup.set(name, &value);
+        backup.set_env(name, &value);
     }
 
     let source_root = PathBuf::from(base.backup.repository.trim_start_matches("file://"));
     for file in files_under(&source_root) {
-        let target = s3.bucket().join("etcd").join(&file);
+        let target = s3.bucket_dir().join("etcd").join(&file);
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
         std::fs::copy(source_root.join(&file), target).unwrap();
     }
@@ -592,9 +599,9 @@ fn all_clusters_audit_reports_each_cluster_including_unlistable_ones() {
 
     // The manifests of `default` are invalid under another cluster's name, but this must not affect
     // the verdict for `default`.
-    let output = repo.audit(&["--all-clusters"]).ends_with(20);
+    let output = repo.audit(&["--all-clusters"]).assert_code(20);
     let report_set = output.json();
-    assert_valid(&report_set);
+    assert_matches_schema(&report_set);
     let audits = report_set["audits"].as_array().unwrap();
     assert_eq!(audits.len(), 2, "{report_set}");
     assert_eq!((&audits[0]["cluster"], &audits[0]["verdict"]), (&json!("default"), &json!("good")));
@@ -610,7 +617,7 @@ fn all_clusters_audit_reports_each_cluster_including_unlistable_ones() {
     // A directory that contains a symlink to itself cannot be listed.
     std::os::unix::fs::symlink(repo.root.join("other"), repo.root.join("other/loop")).unwrap();
     std::fs::write(base.backup.path("etcdr.yaml"), "repository: {retry_for: 1s}").unwrap();
-    let report_set = repo.audit(&["--all-clusters"]).ends_with(3).json();
+    let report_set = repo.audit(&["--all-clusters"]).assert_code(3).json();
     let codes: Vec<_> =
         report_set["findings"].as_array().unwrap().iter().map(|finding| &finding["code"]).collect();
     assert_eq!(codes, ["object.unknown", "cluster.unchecked"]);

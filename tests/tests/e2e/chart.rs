@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::skip;
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ fn find_helm() -> Option<PathBuf> {
 
 /// Runs `helm template` with the values of a case. If the case has `dependencies`, the chart is
 /// rendered as a subchart.
-fn render(helm: &Path, case: &Value) -> Said {
+fn render(helm: &Path, case: &Value) -> CommandOutput {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, value: &Value| fs::write(dir.path().join(name), value.to_string());
     let mut chart = workspace_root().join("charts/etcdr");
@@ -50,7 +50,8 @@ fn render(helm: &Path, case: &Value) -> Said {
     if let Some(dependencies) = case.get("dependencies") {
         fs::create_dir_all(dir.path().join("parent/charts")).unwrap();
         let mut copy = command("cp");
-        finish(copy.arg("-r").arg(&chart).arg(dir.path().join("parent/charts")), &[]).ok();
+        run_to_exit(copy.arg("-r").arg(&chart).arg(dir.path().join("parent/charts")), &[])
+            .assert_ok();
         let parent = json!({
             "apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies,
         });
@@ -63,7 +64,7 @@ fn render(helm: &Path, case: &Value) -> Said {
     write("case.json", &case["values"]).unwrap();
     let mut helm = command(helm);
     helm.args(["template", "release"]).arg(chart).args(["-f", "required.json", "-f", "case.json"]);
-    finish(helm.current_dir(&dir).env("HOME", dir.path()), &[])
+    run_to_exit(helm.current_dir(&dir).env("HOME", dir.path()), &[])
 }
 
 /// Indexes the rendered objects as `KIND/NAME`, their pods as `pod/NAME`, and the parsed

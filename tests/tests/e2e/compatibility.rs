@@ -13,13 +13,13 @@ use etcdr_repository::{Identities, Repository, StoreOptions};
 use etcdr_restore_engine::index::IndexSearch;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::Revision;
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::process::command;
-use etcdr_tests::source::Source;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-use crate::{boot, hash_of, one_member, restore};
+use crate::{boot_restored, one_member_layout, reported_hash_kv, restore};
 
 /// A repository that an earlier version wrote, and its expected contents.
 ///
@@ -90,28 +90,28 @@ pub(crate) const WITH_HOST_FILES: ArchivedRepository = ArchivedRepository {
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.
-pub(crate) fn opened(archived: &ArchivedRepository) -> Backup {
-    let mut backup = Backup::without_repository();
+pub(crate) fn open_archived_repository(archived: &ArchivedRepository) -> BackupFixture {
+    let mut backup = BackupFixture::without_repository();
     let source_dir =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(archived.dir_name);
     let copy_status = command("cp").arg("-r").arg(source_dir).arg(backup.path("written")).status();
     assert!(copy_status.unwrap().success());
 
     backup.repository = format!("file://{}", backup.path("written/repository"));
-    backup.set("ETCDR_REPOSITORY", &backup.repository.clone());
-    backup.set("ETCDR_IDENTITY", &backup.path("written/keys/identity.txt"));
-    backup.set("ETCDR_CLUSTER", "prod");
+    backup.set_env("ETCDR_REPOSITORY", &backup.repository.clone());
+    backup.set_env("ETCDR_IDENTITY", &backup.path("written/keys/identity.txt"));
+    backup.set_env("ETCDR_CLUSTER", "prod");
     backup
 }
 
 /// Asserts that every recovery point passes semantic verification, which reads all of its records,
 /// and has the expected hash.
 #[track_caller]
-fn assert_all_recovery_points_verify(backup: &Backup, archived: &ArchivedRepository) {
+fn assert_all_recovery_points_verify(backup: &BackupFixture, archived: &ArchivedRepository) {
     let public_key = backup.path("written/keys/signing.pub");
     for (recovery_point, hash) in archived.recovery_points {
         let args = ["verify", recovery_point, "--level", "semantic", "--public-key", &public_key];
-        let report = backup.json(&args);
+        let report = backup.run_json(&args);
         assert_eq!(report["ok"], true, "{} {recovery_point}: {report:#}", archived.dir_name);
         let actual_hash = &report["contents"]["hash_kv"]["hash"];
         assert_eq!(actual_hash, hash, "{} {recovery_point}", archived.dir_name);
@@ -122,16 +122,16 @@ fn assert_all_recovery_points_verify(backup: &Backup, archived: &ArchivedReposit
 #[ignore = "extended: slow"]
 fn every_recovery_point_of_an_earlier_version_verifies_and_the_newest_restores() {
     for archived in &ARCHIVED_REPOSITORIES {
-        let backup = opened(archived);
+        let backup = open_archived_repository(archived);
         let public_key = backup.path("written/keys/signing.pub");
         assert_all_recovery_points_verify(&backup, archived);
 
         let (newest, hash) = archived.recovery_points.last().unwrap();
         let extra_args = ["--bump-revision", "0", "--public-key", &public_key];
-        let receipt = restore(&backup, &[newest], &one_member(&backup), &extra_args);
-        assert_eq!(hash_of(&receipt).0, u64::from(*hash), "{}", archived.dir_name);
+        let receipt = restore(&backup, &[newest], &one_member_layout(&backup), &extra_args);
+        assert_eq!(reported_hash_kv(&receipt).0, u64::from(*hash), "{}", archived.dir_name);
 
-        let cluster = boot(versions::newest(), one_member(&backup));
+        let cluster = boot_restored(versions::newest(), one_member_layout(&backup));
         let actual_hash = cluster.hash_kv(cluster.revision())[0].0;
         assert_eq!(actual_hash, u64::from(*hash), "{}", archived.dir_name);
     }
@@ -140,8 +140,8 @@ fn every_recovery_point_of_an_earlier_version_verifies_and_the_newest_restores()
 #[test]
 fn repository_of_an_earlier_version_supports_audit_import_and_prune() {
     for archived in &ARCHIVED_REPOSITORIES {
-        let backup = opened(archived);
-        let audit = backup.json(&["audit", "--level", "semantic", "--no-report"]);
+        let backup = open_archived_repository(archived);
+        let audit = backup.run_json(&["audit", "--level", "semantic", "--no-report"]);
         assert_eq!(audit["verdict"], "good", "{}: {audit:#}", archived.dir_name);
         assert_eq!(
             audit["inventory"]["snapshots"], archived.snapshot_count,
@@ -151,10 +151,10 @@ fn repository_of_an_earlier_version_supports_audit_import_and_prune() {
         assert_eq!(audit["inventory"]["pruned"], archived.pruned_count, "{}", archived.dir_name);
 
         // A new snapshot can be added to the old ones, and a prune keeps the held snapshot.
-        let source = Source::of(versions::newest()).file.display().to_string();
-        backup.run(&["snapshot", "import", &source]).ok();
-        backup.run(&["prune", "--keep-last", "1"]).ok();
-        let remaining_ids = backup.ids();
+        let source = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+        backup.run(&["snapshot", "import", &source]).assert_ok();
+        backup.run(&["prune", "--keep-last", "1"]).assert_ok();
+        let remaining_ids = backup.snapshot_ids();
         assert!(
             remaining_ids.iter().any(|id| id == archived.held_id),
             "{}: {remaining_ids:?}",
@@ -167,26 +167,28 @@ fn repository_of_an_earlier_version_supports_audit_import_and_prune() {
 #[test]
 fn repository_of_an_earlier_version_migrates_to_post_quantum_recipients() {
     let archived = &ARCHIVED_REPOSITORIES[1];
-    let mut backup = opened(archived);
-    backup.set("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
+    let mut backup = open_archived_repository(archived);
+    backup.set_env("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
     let old_identity = backup.path("written/keys/identity.txt");
     let new_identity = backup.path("new/identity.txt");
     let recipient = backup.path("new/recipient.txt");
-    backup.run(&["keygen", "--post-quantum", "--dir", &backup.path("new")]).ok();
+    backup.run(&["keygen", "--post-quantum", "--dir", &backup.path("new")]).assert_ok();
 
-    let rejected = backup.run(&["key", "add", &recipient]).ends_with(12);
-    rejected.saying(wording("key.mixed-recipient-types")).saying("etcdr key replace");
+    let rejected = backup.run(&["key", "add", &recipient]).assert_code(12);
+    rejected.assert_stderr(wording("key.mixed-recipient-types")).assert_stderr("etcdr key replace");
 
-    backup.run(&["key", "replace", &recipient]).ok();
-    backup.run(&["key", "rotate", "--identity", &old_identity, "--identity", &new_identity]).ok();
-    backup.set("ETCDR_IDENTITY", &new_identity);
+    backup.run(&["key", "replace", &recipient]).assert_ok();
+    backup
+        .run(&["key", "rotate", "--identity", &old_identity, "--identity", &new_identity])
+        .assert_ok();
+    backup.set_env("ETCDR_IDENTITY", &new_identity);
     assert_all_recovery_points_verify(&backup, archived);
 }
 
 #[test]
 fn host_files_of_an_earlier_version_are_exported() {
-    let backup = opened(&WITH_HOST_FILES);
-    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("host")]).ok();
+    let backup = open_archived_repository(&WITH_HOST_FILES);
+    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("host")]).assert_ok();
 
     let key = backup.dir().join("host/etc/kubernetes/pki/ca.key");
     assert_eq!(fs::read_to_string(&key).unwrap(), "not a real CA key\n");
@@ -200,8 +202,8 @@ fn host_files_of_an_earlier_version_are_exported() {
 #[test]
 fn key_index_of_an_earlier_version_is_searchable() {
     const KEY: &str = "/registry/secrets/shop/db";
-    let backup = opened(&WITH_HOST_FILES);
-    assert_eq!(backup.run(&["snapshot", "get", "latest", KEY]).ok().stdout, b"indexed");
+    let backup = open_archived_repository(&WITH_HOST_FILES);
+    assert_eq!(backup.run(&["snapshot", "get", "latest", KEY]).assert_ok().stdout, b"indexed");
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let image = runtime.block_on(async {

@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use etcdr_tests::backup::{Backup, files_under};
+use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::process::Said;
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
@@ -144,27 +144,27 @@ fn agent_and_node_keys_take_effect() {
 /// A cluster and a repository that commands can find only through a configuration file, because the
 /// corresponding environment variables are unset.
 struct ConfigFixture {
-    backup: Backup,
+    backup: BackupFixture,
     cluster: Cluster,
 }
 
 impl ConfigFixture {
     fn new() -> Self {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
         etcdr_tests::workload::write_bulk(&cluster, 7, 12);
-        backup.unset("ETCDR_REPOSITORY");
-        backup.unset("ETCDR_IDENTITY");
+        backup.unset_env("ETCDR_REPOSITORY");
+        backup.unset_env("ETCDR_IDENTITY");
         Self { backup, cluster }
     }
 
     /// Runs `etcdr` with the base configuration merged with `patch`.
-    fn run(&self, patch: Value, args: &[&str]) -> Said {
+    fn run(&self, patch: Value, args: &[&str]) -> CommandOutput {
         self.backup.run(&[&["--config", &self.write_config(patch)], args].concat())
     }
 
     /// Runs `etcdr snapshot save` with the base configuration merged with `patch`.
-    fn save(&self, patch: Value) -> Said {
+    fn save(&self, patch: Value) -> CommandOutput {
         self.run(patch, &["snapshot", "save"])
     }
 

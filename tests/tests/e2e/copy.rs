@@ -12,23 +12,23 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use etcdr_tests::backup::{Backup, files_under};
-use etcdr_tests::process::Said;
+use etcdr_tests::backup::{BackupFixture, files_under};
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::rounds;
-use etcdr_tests::s3::S3;
-use etcdr_tests::silent_faults::{Kind, Lie, Work};
-use etcdr_tests::source::Source;
+use etcdr_tests::s3::S3Server;
+use etcdr_tests::silent_faults::{SilentFault, StoreOperation, StoredObjectKind};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
 
-use crate::{in_namespace, one_member_cluster};
+use crate::{one_member_cluster, run_in_namespace};
 
 /// A primary repository and two replicas, with a configuration file that lists all three.
 struct ReplicaFixture {
-    backup: Backup,
-    s3: S3,
+    backup: BackupFixture,
+    s3: S3Server,
 }
 
 impl ReplicaFixture {
@@ -36,8 +36,8 @@ impl ReplicaFixture {
     /// credentials, and the replica `usb` in another directory. The replicas have a different
     /// recipient than the primary.
     fn new() -> Self {
-        let mut backup = Backup::new();
-        let s3 = S3::start();
+        let mut backup = BackupFixture::new();
+        let s3 = S3Server::start();
 
         let lines =
             s3.env(&s3.address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
@@ -52,38 +52,40 @@ impl ReplicaFixture {
         });
         std::fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
 
-        backup.run(&["keygen", "--dir", &backup.path("others")]).ok();
+        backup.run(&["keygen", "--dir", &backup.path("others")]).assert_ok();
         let other_recipient = backup.path("others/recipient.txt");
         // Commands find the repositories through `etcdr.yaml` in the working directory.
-        backup.unset("ETCDR_REPOSITORY");
+        backup.unset_env("ETCDR_REPOSITORY");
         for name in ["bucket", "usb"] {
-            backup.run(&["init", "--repository", name, "--recipient", &other_recipient]).ok();
+            backup
+                .run(&["init", "--repository", name, "--recipient", &other_recipient])
+                .assert_ok();
         }
         Self { backup, s3 }
     }
 
     /// Imports a snapshot file into the primary repository and returns the snapshot ID.
     fn import(&self, extra_args: &[&str]) -> String {
-        let file = Source::of(versions::newest()).file.display().to_string();
+        let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
         let args = [&["snapshot", "import", &file], extra_args].concat();
-        self.backup.run(&args).ok().stdout_text().trim().to_owned()
+        self.backup.run(&args).assert_ok().stdout_text().trim().to_owned()
     }
 
     fn ids(&self, repository: &str) -> Vec<String> {
-        let list = self.backup.json(&["snapshot", "list", "--repository", repository]);
+        let list = self.backup.run_json(&["snapshot", "list", "--repository", repository]);
         let snapshots = list["snapshots"].as_array().unwrap().iter();
         snapshots.map(|snapshot| snapshot["id"].as_str().unwrap().to_owned()).collect()
     }
 
-    fn copy(&self, args: &[&str]) -> Said {
+    fn copy(&self, args: &[&str]) -> CommandOutput {
         self.backup.run(&[&["copy", "--output", "json"], args].concat())
     }
 
     /// Runs `etcdr copy`, asserts that it succeeds, and returns the `totals` of its report.
     #[track_caller]
     fn copy_totals(&self, args: &[&str]) -> Value {
-        let report = self.copy(args).ok().json();
-        etcdr_tests::backup::assert_valid(&report);
+        let report = self.copy(args).assert_ok().json();
+        etcdr_tests::backup::assert_matches_schema(&report);
         report["totals"].clone()
     }
 }
@@ -107,9 +109,9 @@ fn copies_go_from_a_directory_to_a_bucket_and_back() {
         let args = ["verify", id, "--repository", "bucket", "--level", "content"];
         fixture.backup.run(&[&args, extra_args].concat())
     };
-    verify(&ids[0], &[]).ok();
+    verify(&ids[0], &[]).assert_ok();
     let other_identity = fixture.backup.path("others/identity.txt");
-    verify(&ids[0], &["--identity", &other_identity]).ends_with(12);
+    verify(&ids[0], &["--identity", &other_identity]).assert_code(12);
 
     // Copy from one replica to the other, and from there into a new repository.
     assert_eq!(
@@ -117,8 +119,8 @@ fn copies_go_from_a_directory_to_a_bucket_and_back() {
         2
     );
     let new_url = format!("file://{}", fixture.backup.path("fresh"));
-    fixture.copy(&["--all", "--to", &new_url]).ends_with(10);
-    fixture.backup.run(&["init", "--repository", &new_url, "--no-encryption"]).ok();
+    fixture.copy(&["--all", "--to", &new_url]).assert_code(10);
+    fixture.backup.run(&["init", "--repository", &new_url, "--no-encryption"]).assert_ok();
     let first_id = &ids[0];
     assert_eq!(
         fixture.copy_totals(&[first_id, "--repository", "usb", "--to", &new_url])["copied"],
@@ -128,12 +130,12 @@ fn copies_go_from_a_directory_to_a_bucket_and_back() {
 
     for repository in ["bucket", "usb", &new_url] {
         let audit = ["audit", "--level", "object", "--no-report", "--repository", repository];
-        let report = fixture.backup.json(&audit);
+        let report = fixture.backup.run_json(&audit);
         assert_eq!(report["totals"]["damaged"], 0, "{report}");
     }
 
     // Copying back to the primary skips existing snapshots and restores the missing one.
-    std::fs::remove_file(fixture.backup.object(&format!("default/manifests/{first_id}.json")))
+    std::fs::remove_file(fixture.backup.object_path(&format!("default/manifests/{first_id}.json")))
         .unwrap();
     assert_eq!(
         fixture.copy_totals(&["--all", "--repository", "usb", "--to", "primary"])["copied"],
@@ -143,10 +145,10 @@ fn copies_go_from_a_directory_to_a_bucket_and_back() {
 
     fixture
         .copy(&["--all", "--to", "primary"])
-        .ends_with(2)
-        .saying(wording("copy.same-repository"));
-    fixture.copy(&["--all", "--to", "buckte"]).ends_with(2).saying("primary");
-    fixture.copy(&["--to", "bucket"]).ends_with(2);
+        .assert_code(2)
+        .assert_stderr(wording("copy.same-repository"));
+    fixture.copy(&["--all", "--to", "buckte"]).assert_code(2).assert_stderr("primary");
+    fixture.copy(&["--to", "bucket"]).assert_code(2);
 }
 
 #[test]
@@ -165,11 +167,11 @@ fn copy_selects_snapshots_by_id_age_and_cluster() {
     assert_eq!(fixture.copy_totals(&["--all", "--cluster", "other", "--to", "usb"])["copied"], 1);
 
     let list_args = ["snapshot", "list", "--repository", "usb", "--cluster", "other"];
-    let list = fixture.backup.json(&list_args);
+    let list = fixture.backup.run_json(&list_args);
     assert_eq!(list["snapshots"][0]["id"], other_id.as_str());
     assert_eq!(fixture.ids("usb").len(), 3);
 
-    fixture.copy(&["--all", "--cluster", "nobody", "--to", "usb"]).ends_with(21);
+    fixture.copy(&["--all", "--cluster", "nobody", "--to", "usb"]).assert_code(21);
 }
 
 /// Checks how audits and prunes handle the manifest chain, deletion log, retention and holds of a
@@ -194,7 +196,7 @@ fn replica_is_pruned_independently_and_its_manifest_chain_stays_valid() {
 
     let chain_findings = |repository: &str| {
         let audit = ["audit", "--level", "manifest", "--no-report", "--repository", repository];
-        let report = fixture.backup.json(&audit);
+        let report = fixture.backup.run_json(&audit);
         let counts = report["counts"].as_object().unwrap().clone();
         counts.keys().filter(|code| code.starts_with("manifest.chain")).cloned().collect::<Vec<_>>()
     };
@@ -202,8 +204,8 @@ fn replica_is_pruned_independently_and_its_manifest_chain_stays_valid() {
     // Copy two non-adjacent snapshots, and then one whose predecessor has been deleted.
     assert_eq!(fixture.copy_totals(&[&ids[0], &ids[3], "--to", "usb"])["copied"], 2);
     assert_eq!(chain_findings("usb"), [""; 0]);
-    fixture.backup.run(&["snapshot", "delete", &ids[4], "--yes"]).ok();
-    fixture.backup.run(&["snapshot", "hold", &ids[1], "--reason", "precious"]).ok();
+    fixture.backup.run(&["snapshot", "delete", &ids[4], "--yes"]).assert_ok();
+    fixture.backup.run(&["snapshot", "hold", &ids[1], "--reason", "precious"]).assert_ok();
     assert_eq!(fixture.copy_totals(&["--all", "--to", "usb"])["copied"], 3);
     assert_eq!(
         fixture.ids("usb").len(),
@@ -221,7 +223,7 @@ fn replica_is_pruned_independently_and_its_manifest_chain_stays_valid() {
     // The replica is pruned by its own rules, but keeps the snapshot that is held in the primary.
     // The next copy does not bring back the pruned snapshots.
     let prune = ["prune", "--keep-last", "1", "--repository", "usb"];
-    fixture.backup.run(&prune).ok();
+    fixture.backup.run(&prune).assert_ok();
     assert_eq!(fixture.ids("usb"), [ids[5].clone(), ids[1].clone()]);
     let repeated = fixture.copy_totals(&["--all", "--to", "usb"]);
     assert_eq!((&repeated["copied"], &repeated["deleted_there"]), (&json!(0), &json!(3)));
@@ -237,14 +239,14 @@ fn corrupt_snapshot_is_not_copied_and_is_repaired_from_a_replica() {
     assert_eq!(fixture.copy_totals(&[&ids[1], "--to", "bucket"])["copied"], 1);
 
     let is_second_image = |key: &String| key.contains("/images/") && key.contains(&ids[1]);
-    let image_key = fixture.backup.objects().into_iter().find(is_second_image);
-    let image = fixture.backup.object(&image_key.unwrap());
+    let image_key = fixture.backup.object_keys().into_iter().find(is_second_image);
+    let image = fixture.backup.object_path(&image_key.unwrap());
     let mut bytes = std::fs::read(&image).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&image, &bytes).unwrap();
 
-    let output = fixture.copy(&["--all", "--to", "usb"]).ends_with(20);
+    let output = fixture.copy(&["--all", "--to", "usb"]).assert_code(20);
     let report = output.json();
     assert_eq!((&report["totals"]["copied"], &report["totals"]["damaged"]), (&json!(2), &json!(1)));
     assert!(output.stdout_text().contains("SHA-256"), "{output:?}");
@@ -257,14 +259,14 @@ fn corrupt_snapshot_is_not_copied_and_is_repaired_from_a_replica() {
     let output = fixture
         .backup
         .run(&verify)
-        .ends_with(20)
-        .saying(&wording_with("replica.has-snapshot", &[&"bucket"]));
+        .assert_code(20)
+        .assert_stderr(&wording_with("replica.has-snapshot", &[&"bucket"]));
 
     let stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     let command = stderr.split('`').find(|span| span.starts_with("etcdr copy")).unwrap().to_owned();
     let args: Vec<_> = command.split(' ').skip(1).collect();
-    fixture.backup.run(&args).ok();
-    fixture.backup.run(&verify).ok();
+    fixture.backup.run(&args).assert_ok();
+    fixture.backup.run(&verify).assert_ok();
 }
 
 #[test]
@@ -283,7 +285,7 @@ fn killed_copy_resumes_without_copying_anything_twice() {
         let target = if round % 2 == 0 { "usb" } else { "bucket" };
         let cluster_dir = match target {
             "usb" => Path::new(&fixture.backup.path("usb")).join("default"),
-            _ => fixture.s3.bucket().join("etcd/default"),
+            _ => fixture.s3.bucket_dir().join("etcd/default"),
         };
         drop(std::fs::remove_dir_all(&cluster_dir));
 
@@ -300,7 +302,7 @@ fn killed_copy_resumes_without_copying_anything_twice() {
         for _ in 0..3 {
             let mut running = fixture.backup.spawn(&["copy", "--all", "--to", target]);
             std::thread::sleep(full_copy_time.mul_f64(rng.next_u64() as f64 / u64::MAX as f64));
-            killed_count += usize::from(running.alive());
+            killed_count += usize::from(running.is_running());
             running.kill();
 
             let copied_ids = fixture.ids(target);
@@ -308,7 +310,7 @@ fn killed_copy_resumes_without_copying_anything_twice() {
                 fixture
                     .backup
                     .run(&["verify", id, "--level", "object", "--repository", target])
-                    .ok();
+                    .assert_ok();
             }
 
             let current_times = image_write_times(&copied_ids);
@@ -340,39 +342,46 @@ fn faulty_target_receives_no_copy_and_is_named_in_the_error() {
         "manifests/x.json.minisig",
         "copies/x.json",
     ] {
-        let kind = Kind::of(&format!("bucket/prefix/default/{object}")).unwrap();
-        for lie in Lie::ALL.into_iter().filter(|lie| lie.about() == Work::Write) {
+        let kind = StoredObjectKind::from_key(&format!("bucket/prefix/default/{object}")).unwrap();
+        for lie in
+            SilentFault::ALL.into_iter().filter(|lie| lie.operation() == StoreOperation::Write)
+        {
             // Remove the objects from the previous attempt. They would not be written again, so the
             // fault would not be triggered.
-            drop(std::fs::remove_dir_all(fixture.s3.bucket().join("etcd/default")));
-            fixture.s3.quirks.lies.tell(lie, &kind);
+            drop(std::fs::remove_dir_all(fixture.s3.bucket_dir().join("etcd/default")));
+            fixture.s3.quirks.silent_faults.inject(lie, &kind);
             let output = fixture.copy(&["--all", "--to", "bucket", "--signing-key", &signing_key]);
-            assert!(fixture.s3.quirks.lies.repent() > 0, "{kind} {lie:?}");
+            assert!(fixture.s3.quirks.silent_faults.stop_injecting() > 0, "{kind} {lie:?}");
             assert_ne!(output.code, 0, "{kind} {lie:?}");
-            let output = output.saying(wording("copy.target-rejects")).saying("s3://");
+            let output =
+                output.assert_stderr(wording("copy.target-rejects")).assert_stderr("s3://");
             assert!(output.stderr.contains(wording("copy.source-unchanged")), "{output:?}");
             assert_eq!(fixture.ids("bucket"), [""; 0], "{kind} {lie:?}");
         }
     }
 
     fixture.s3.stop();
-    fixture.copy(&["--all", "--to", "bucket"]).ends_with(1);
-    fixture.s3.start_again();
+    fixture.copy(&["--all", "--to", "bucket"]).assert_code(1);
+    fixture.s3.restart();
 
     let signed = fixture.copy_totals(&["--all", "--to", "bucket", "--signing-key", &signing_key]);
     assert_eq!(signed["copied"], 1);
     let public_key = fixture.backup.path("keys/signing.pub");
     let verify = ["verify", &id, "--repository", "bucket", "--public-key", &public_key];
-    fixture.backup.run(&[&verify[..], &["--level", "manifest"]].concat()).ok();
+    fixture.backup.run(&[&verify[..], &["--level", "manifest"]].concat()).assert_ok();
 
     // A reader that checks signatures accepts copies only if the copy itself was signed.
     let to_usb = ["copy", "--all", "--to", "usb"];
-    fixture.backup.run(&to_usb).ends_with(3).saying("--signing-key");
+    fixture.backup.run(&to_usb).assert_code(3).assert_stderr("--signing-key");
     let verify = ["verify", &id, "--repository", "usb", "--public-key", &public_key];
-    fixture.backup.run(&verify).ends_with(20).saying(wording("repository.foreign-manifest"));
-    fixture.backup.run(&[&to_usb[..], &["--public-key", &public_key]].concat()).ends_with(12);
-    fixture.backup.run(&[&to_usb[..], &["--signing-key", &signing_key]].concat()).ok();
-    fixture.backup.run(&[&verify[..], &["--level", "manifest"]].concat()).ok();
+    fixture
+        .backup
+        .run(&verify)
+        .assert_code(20)
+        .assert_stderr(wording("repository.foreign-manifest"));
+    fixture.backup.run(&[&to_usb[..], &["--public-key", &public_key]].concat()).assert_code(12);
+    fixture.backup.run(&[&to_usb[..], &["--signing-key", &signing_key]].concat()).assert_ok();
+    fixture.backup.run(&[&verify[..], &["--level", "manifest"]].concat()).assert_ok();
 }
 
 #[test]
@@ -399,7 +408,7 @@ fn target_on_a_full_disk_contains_only_complete_copies() {
              \"$1\" copy --all --to $to >&2 || exit 96
              exit $code"
         );
-        let Some(output) = in_namespace(&fixture.backup, &script) else { return };
+        let Some(output) = run_in_namespace(&fixture.backup, &script) else { return };
         assert!(output.code <= 1, "{output:?}");
         if output.code == 1 {
             assert!(output.stderr.to_lowercase().contains("space"), "{}", output.stderr);

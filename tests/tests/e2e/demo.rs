@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 
 /// Returns the command lines of all processes that mention the directory of `backup`.
-fn running_processes(backup: &Backup) -> Vec<String> {
+fn running_processes(backup: &BackupFixture) -> Vec<String> {
     let dir = backup.dir().display().to_string();
     let entries = Path::new("/proc").read_dir().unwrap().flatten();
     let lines = entries.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
@@ -16,17 +16,17 @@ fn running_processes(backup: &Backup) -> Vec<String> {
     lines.filter(|line| line.contains(&dir)).collect()
 }
 
-fn leftover_dirs(backup: &Backup) -> Vec<String> {
+fn leftover_dirs(backup: &BackupFixture) -> Vec<String> {
     let entries = backup.dir().read_dir().unwrap().flatten();
     let names = entries.map(|entry| entry.file_name().display().to_string());
     names.filter(|name| name.starts_with("etcdr-demo")).collect()
 }
 
 fn demo_restores_identical_data(version: &EtcdVersion) {
-    let mut backup = Backup::without_repository();
-    backup.set("ETCD_BIN_DIR", &version.dir.display().to_string());
+    let mut backup = BackupFixture::without_repository();
+    backup.set_env("ETCD_BIN_DIR", &version.dir.display().to_string());
 
-    let report = backup.json(&["demo", "--keys", "2000"]);
+    let report = backup.run_json(&["demo", "--keys", "2000"]);
     assert_eq!(report["identical"], true, "{report}");
     assert_eq!(report["etcd_version"], version.text());
     assert!(report["stages"].as_array().unwrap().len() > 5, "{report}");
@@ -38,14 +38,14 @@ test_each_version!(demo_restores_identical_data);
 #[test]
 #[ignore = "extended: slow"]
 fn demo_cleans_up_when_interrupted_at_any_stage() {
-    let mut backup = Backup::without_repository();
-    backup.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
+    let mut backup = BackupFixture::without_repository();
+    backup.set_env("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
 
     let mut interruptions_with_state = 0;
     for delay_ms in [300, 1200, 2500, 4000] {
         let mut running = backup.spawn(&["demo", "--keys", "2000"]);
         std::thread::sleep(Duration::from_millis(delay_ms));
-        if running.alive() {
+        if running.is_running() {
             interruptions_with_state += usize::from(!leftover_dirs(&backup).is_empty());
             running.signal("INT");
             let code = running.wait();
@@ -67,7 +67,7 @@ fn demo_cleans_up_when_interrupted_at_any_stage() {
 
 #[test]
 fn demo_without_etcd_reports_what_to_install() {
-    let mut backup = Backup::without_repository();
-    backup.set("ETCD_BIN_DIR", &backup.path("keys"));
-    backup.run(&["demo"]).ends_with(1).saying("etcd");
+    let mut backup = BackupFixture::without_repository();
+    backup.set_env("ETCD_BIN_DIR", &backup.path("keys"));
+    backup.run(&["demo"]).assert_code(1).assert_stderr("etcd");
 }

@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
-use etcdr_tests::backup::{Backup, etcdr};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, Extra, free_port, initial_cluster};
-use etcdr_tests::process::{command, finish};
-use etcdr_tests::source::Source;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port, initial_cluster};
+use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use serde_json::Value;
 
-use crate::{in_namespace, place_with_snapshot};
+use crate::{backup_with_snapshot, run_in_namespace};
 
 /// Concatenates the `sh` code blocks of a document that are under one of `headings`, or all of them
 /// if `headings` is empty.
@@ -71,9 +71,9 @@ fn run_script(dir: &Path, script: &str, client_url: &str) -> String {
     let mut shell = command("sh");
     let path = std::env::var("PATH").unwrap_or_default();
     let tools = versions::newest().dir.display();
-    shell.env("PATH", format!("{tools}:{path}")).env("UNDER_TEST", etcdr());
+    shell.env("PATH", format!("{tools}:{path}")).env("UNDER_TEST", etcdr_binary());
 
-    let output = finish(shell.arg(&file).current_dir(dir), &[]);
+    let output = run_to_exit(shell.arg(&file).current_dir(dir), &[]);
     assert_eq!(output.code, 0, "{}", output.stdout_text());
     output.stdout_text()
 }
@@ -149,15 +149,15 @@ fn point_in_time_example_restores_the_deleted_key() {
 #[test]
 #[ignore = "extended: slow"]
 fn drill_and_member_replacement_runbooks_work() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 3, Path::new(&backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     for value in ["1", "2"] {
         cluster.ctl(&["put", "/a", value]);
         backup.save();
     }
 
-    let peer = &cluster.members[2].peer;
+    let peer = &cluster.members[2].peer_url;
     let drills = shell_blocks("docs/drills.md", &["Custom checks", "Scenarios"]);
     let page = "docs/how-to/restore-one-member.md";
     let replace = shell_blocks(page, &["1. Remove the member and add it again"])
@@ -289,7 +289,7 @@ const RESTORE_VARIANTS: [(&str, bool); 3] = [
 
 /// Replaces the repository, cluster name and decryption key in documented commands with the
 /// fixture's.
-fn adapt_to_fixture(text: &str, backup: &Backup) -> String {
+fn adapt_to_fixture(text: &str, backup: &BackupFixture) -> String {
     text.replace("s3://backups/etcd", &backup.repository)
         .replace("ETCDR_CLUSTER=prod", "ETCDR_CLUSTER=default")
         .replace("identity.txt", &backup.path("keys/identity.txt"))
@@ -299,10 +299,10 @@ fn adapt_to_fixture(text: &str, backup: &Backup) -> String {
 #[test]
 fn kubernetes_guide_saves_the_surviving_data_first() {
     let certs = Certs::new();
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let live = backup.path("live");
-    let extra = Extra::mutual_tls(&certs);
-    let cluster = Cluster::new_with(versions::newest(), 1, Path::new(&live), extra);
+    let extra = ClusterSettings::mutual_tls(&certs);
+    let cluster = Cluster::with_settings(versions::newest(), 1, Path::new(&live), extra);
     cluster.ctl(&["put", "/a", "1"]);
 
     std::fs::create_dir(backup.path("pki")).unwrap();
@@ -317,8 +317,8 @@ fn kubernetes_guide_saves_the_surviving_data_first() {
     let save = shell_blocks("docs/how-to/restore-kubernetes.md", &["1. Save the surviving data"]);
     let save = save.replace("https://127.0.0.1:2379", cluster.endpoint());
     let script = format!("{}\n{}", fake_host_script(false), adapt_to_fixture(&save, &backup));
-    let Some(output) = in_namespace(&backup, &script) else { return };
-    output.ok().saying("saved revision 2");
+    let Some(output) = run_in_namespace(&backup, &script) else { return };
+    output.assert_ok().assert_stderr("saved revision 2");
 }
 
 /// The restore guides, each with the headings whose code blocks are run.
@@ -345,9 +345,9 @@ const RESTORE_RECIPES: [(&str, &[&str]); 3] = [
 #[test]
 #[ignore = "extended: slow"]
 fn restore_guides_start_etcd_only_after_a_successful_restore() {
-    let (backup, _) = place_with_snapshot(versions::newest());
-    let file = Source::of(versions::newest()).file.display().to_string();
-    backup.run(&["snapshot", "restore", &file, "--data-dir", "old"]).ok();
+    let (backup, _) = backup_with_snapshot(versions::newest());
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+    backup.run(&["snapshot", "restore", &file, "--data-dir", "old"]).assert_ok();
 
     for ((page, headings), is_mount_point) in
         RESTORE_RECIPES.into_iter().flat_map(|recipe| [(recipe, false), (recipe, true)])
@@ -368,7 +368,7 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
                     std::fs::remove_dir_all(&leftover).or_else(|_| std::fs::remove_file(leftover));
             }
 
-            let Some(output) = in_namespace(&backup, &script) else { return };
+            let Some(output) = run_in_namespace(&backup, &script) else { return };
             let case =
                 format!("{headings:?}, mounted: {is_mount_point}, {restore_command}\n{output:?}");
             let transcript = output.stdout_text();

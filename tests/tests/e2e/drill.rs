@@ -6,10 +6,10 @@ mod reports;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::rounds;
-use etcdr_tests::source::Source;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
@@ -17,17 +17,17 @@ use etcdr_tests::workload;
 use serde_json::{Value, json};
 
 /// Creates a repository with one snapshot from `version`, and makes drills use that etcd version.
-fn backup_for_drills(version: &EtcdVersion) -> Backup {
-    let mut backup = Backup::new();
-    backup.set("ETCD_BIN_DIR", &version.dir.display().to_string());
-    let source = Source::of(version);
-    backup.run(&["snapshot", "import", &source.file.display().to_string()]).ok();
+fn backup_for_drills(version: &EtcdVersion) -> BackupFixture {
+    let mut backup = BackupFixture::new();
+    backup.set_env("ETCD_BIN_DIR", &version.dir.display().to_string());
+    let source = SourceSnapshot::for_version(version);
+    backup.run(&["snapshot", "import", &source.file.display().to_string()]).assert_ok();
     backup
 }
 
 /// Returns the leftovers of drills: sandbox directories, and the working directories of processes
 /// that are still running in a sandbox.
-fn leftovers(backup: &Backup) -> Vec<String> {
+fn leftovers(backup: &BackupFixture) -> Vec<String> {
     let pids = Path::new("/proc").read_dir().unwrap().flatten();
     let working_dirs = pids.filter_map(|pid| std::fs::read_link(pid.path().join("cwd")).ok());
     let is_in_sandbox = |path: &PathBuf| {
@@ -39,7 +39,7 @@ fn leftovers(backup: &Backup) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_nothing_left(backup: &Backup) {
+fn assert_nothing_left(backup: &BackupFixture) {
     let started = Instant::now();
     while !leftovers(backup).is_empty() && started.elapsed() < Duration::from_secs(5) {
         std::thread::sleep(Duration::from_millis(20));
@@ -57,7 +57,7 @@ fn check_outcomes(report: &Value) -> Vec<(String, String)> {
 fn drill_passes_with_one_and_three_members(version: &EtcdVersion) {
     let backup = backup_for_drills(version);
     for members in ["1", "3"] {
-        let report = backup.json(&["drill", "--members", members]);
+        let report = backup.run_json(&["drill", "--members", members]);
         assert_eq!(report["verdict"], "proven", "{report:#}");
         let scenario = &report["scenarios"][0];
         assert_eq!(scenario["etcd_version"], version.text());
@@ -73,8 +73,8 @@ test_each_version!(drill_passes_with_one_and_three_members);
 
 /// Starts a cluster with every kind of data that a drill compares (keys, a lease and
 /// authentication), and saves two snapshots of it. Drills can use every installed etcd version.
-fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (Backup, Cluster) {
-    let mut backup = Backup::new();
+fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (BackupFixture, Cluster) {
+    let mut backup = BackupFixture::new();
     let mut cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     for number in 0..5 {
         let key = format!("/registry/pods/default/pod-{number}");
@@ -84,18 +84,18 @@ fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (Backup, Cluster) 
     cluster.ctl(&["lease", "grant", "3600"]);
     workload::enable_auth(&mut cluster);
 
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     backup.save();
     cluster.ctl(&[
         "put",
         "/registry/pods/default/later",
         "{\"kind\":\"Pod\",\"apiVersion\":\"v1\"}",
     ]);
-    backup.run(&["snapshot", "save", "--agreement", "full"]).ok();
+    backup.run(&["snapshot", "save", "--agreement", "full"]).assert_ok();
 
     let etcd_dirs: Vec<_> =
         versions::versions().iter().map(|version| version.dir.display().to_string()).collect();
-    backup.set("ETCD_BIN_DIR", &etcd_dirs.join(":"));
+    backup.set_env("ETCD_BIN_DIR", &etcd_dirs.join(":"));
     (backup, cluster)
 }
 
@@ -104,7 +104,7 @@ fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (Backup, Cluster) 
 fn each_injected_defect_is_detected_by_its_intended_check() {
     // Use the oldest version, so that there is a newer one to upgrade to.
     let (backup, _cluster) = populated_cluster_with_snapshots(versions::oldest());
-    let report = backup.json(&["drill", "--break", "all"]);
+    let report = backup.run_json(&["drill", "--break", "all"]);
 
     let defects = report["defects"].as_array().expect("defects");
     let undetected: Vec<_> = defects.iter().filter(|defect| defect["outcome"] != "found").collect();
@@ -118,7 +118,7 @@ fn each_injected_defect_is_detected_by_its_intended_check() {
 fn disaster_scenarios_pass() {
     let (backup, _cluster) = populated_cluster_with_snapshots(versions::newest());
     let scenarios = "member-loss,quorum-loss,lost-config,old-version,corrupt-latest,lost-key";
-    let report = backup.json(&["drill", "--scenario", scenarios, "--fallback", "--kubernetes"]);
+    let report = backup.run_json(&["drill", "--scenario", scenarios, "--fallback", "--kubernetes"]);
     for scenario in report["scenarios"].as_array().expect("scenarios") {
         assert_eq!(scenario["verdict"], "proven", "{scenario:#}");
     }
@@ -140,10 +140,10 @@ fn store_loss_and_upgrade_scenarios_pass() {
     let replica_url = format!("file://{}", backup.path("copy"));
     let config = json!({ "repositories": [{ "name": "copy", "url": replica_url }] });
     std::fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
-    backup.run(&["init", "--repository", "copy", "--recipient", &backup.recipient()]).ok();
-    backup.run(&["copy", "--all", "--to", "copy"]).ok();
+    backup.run(&["init", "--repository", "copy", "--recipient", &backup.recipient()]).assert_ok();
+    backup.run(&["copy", "--all", "--to", "copy"]).assert_ok();
 
-    let report = backup.json(&["drill", "--scenario", "store-loss,new-version"]);
+    let report = backup.run_json(&["drill", "--scenario", "store-loss,new-version"]);
     for scenario in report["scenarios"].as_array().expect("scenarios") {
         assert_eq!(scenario["verdict"], "proven", "{scenario:#}");
     }
@@ -162,9 +162,9 @@ fn drill_passes_when_a_lease_expires_during_it() {
     cluster.ctl(&["put", "/short", "x", &format!("--lease={lease}")]);
     backup.save();
     cluster.kill();
-    backup.unset("ETCDCTL_ENDPOINTS");
+    backup.unset_env("ETCDCTL_ENDPOINTS");
 
-    let report = backup.json(&["drill", "--members", "3", "--exec", "sleep 5"]);
+    let report = backup.run_json(&["drill", "--members", "3", "--exec", "sleep 5"]);
     assert_eq!(report["verdict"], "proven", "{report:#}");
 }
 
@@ -187,17 +187,17 @@ fn drill_that_cannot_run_is_inconclusive() {
     ];
 
     for (flags, code, expected) in cases {
-        let output = backup.run(&[&["drill"], flags].concat()).ends_with(code);
+        let output = backup.run(&[&["drill"], flags].concat()).assert_code(code);
         let text = format!("{}{}", output.stdout_text(), output.stderr);
         assert!(text.contains(expected), "{flags:?}: {text}");
         assert!(text.contains(wording("drill.inconclusive")), "{flags:?}: {text}");
         assert_nothing_left(&backup);
     }
 
-    backup.unset("ETCDR_IDENTITY");
-    backup.run(&["drill"]).ends_with(12);
-    backup.set("ETCDR_REPOSITORY", &format!("file://{dir_without_etcd}"));
-    backup.run(&["drill"]).ends_with(10).saying(wording("drill.inconclusive"));
+    backup.unset_env("ETCDR_IDENTITY");
+    backup.run(&["drill"]).assert_code(12);
+    backup.set_env("ETCDR_REPOSITORY", &format!("file://{dir_without_etcd}"));
+    backup.run(&["drill"]).assert_code(10).assert_stderr(wording("drill.inconclusive"));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn concurrent_drills_do_not_interfere() {
     let backup = backup_for_drills(versions::newest());
     let mut background_drill = backup.spawn(&["drill", "--members", "3"]);
     for _ in 0..2 {
-        assert_eq!(backup.json(&["drill"])["verdict"], "proven");
+        assert_eq!(backup.run_json(&["drill"])["verdict"], "proven");
     }
     assert_eq!(background_drill.wait(), 0, "{}", background_drill.log());
     assert_nothing_left(&backup);
@@ -215,23 +215,26 @@ fn concurrent_drills_do_not_interfere() {
 #[ignore = "extended: slow"]
 fn corrupt_newest_snapshot_is_skipped_only_with_fallback() {
     let (backup, _cluster) = populated_cluster_with_snapshots(versions::newest());
-    let newest = backup.ids().into_iter().next().unwrap();
-    let image =
-        backup.objects().into_iter().find(|key| key.contains(&newest) && key.contains("images"));
-    let file = backup.object(&image.unwrap());
+    let newest = backup.snapshot_ids().into_iter().next().unwrap();
+    let image = backup
+        .object_keys()
+        .into_iter()
+        .find(|key| key.contains(&newest) && key.contains("images"));
+    let file = backup.object_path(&image.unwrap());
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&file, bytes).unwrap();
 
-    backup.run(&["drill"]).ends_with(20);
-    let report = backup.json(&["drill", "--fallback"]);
+    backup.run(&["drill"]).assert_code(20);
+    let report = backup.run_json(&["drill", "--fallback"]);
     assert_eq!(report["verdict"], "proven_with_warnings", "{report:#}");
 
     let dir = backup.path("restored");
-    backup.run(&["restore", "latest", "--data-dir", &dir]).ends_with(20);
+    backup.run(&["restore", "latest", "--data-dir", &dir]).assert_code(20);
     assert!(!Path::new(&dir).exists());
-    let output = backup.run(&["restore", "latest", "--data-dir", &dir, "--fallback"]).ends_with(3);
+    let output =
+        backup.run(&["restore", "latest", "--data-dir", &dir, "--fallback"]).assert_code(3);
     assert!(
         output.stderr.contains(&newest)
             && output.stderr.contains(wording("drill.snapshot-skipped")),
@@ -255,8 +258,8 @@ fn next_drill_cleans_up_after_a_killed_drill() {
 
         // Alternate between `--clean`, which only cleans up, and a full drill.
         match round % 2 {
-            0 => drop(backup.run(&["drill", "--clean"]).ok()),
-            _ => drop(backup.json(&["drill"])),
+            0 => drop(backup.run(&["drill", "--clean"]).assert_ok()),
+            _ => drop(backup.run_json(&["drill"])),
         }
         assert_nothing_left(&backup);
     }

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::process::command;
 use serde_json::Value;
 
@@ -22,15 +22,15 @@ fn yaml_documents(name: &str) -> Vec<Value> {
 
 /// Asserts that `etcdr config check` accepts the configuration text.
 #[track_caller]
-fn assert_valid_config(backup: &Backup, text: &str) {
+fn assert_valid_config(backup: &BackupFixture, text: &str) {
     let file = backup.path("example.yaml");
     std::fs::write(&file, text).unwrap();
-    backup.run(&["config", "check", "--offline", "--config", &file]).ok();
+    backup.run(&["config", "check", "--offline", "--config", &file]).assert_ok();
 }
 
 #[test]
 fn configurations_are_valid() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     for name in [
         "config/minimal.yaml",
         "config/production.yaml",
@@ -140,7 +140,7 @@ fn alert_rules_distinguish_two_clusters() {
     promtool
         .args(["test", "rules", "alerts.test.yaml", "watch-alerts.test.yaml"])
         .current_dir(&rules_dir);
-    etcdr_tests::process::finish(&mut promtool, &[]).ok();
+    etcdr_tests::process::run_to_exit(&mut promtool, &[]).assert_ok();
 }
 
 /// Users copy this example first, so it may refer only to files that every kubeadm host has.
@@ -179,7 +179,7 @@ fn pod_specs(name: &str) -> Vec<Value> {
 
 #[test]
 fn pods_run_valid_commands_without_privileges() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let names = [
         "kubernetes/static-pod.yaml",
         "kubernetes/statefulset.yaml",
@@ -231,11 +231,11 @@ fn pods_run_valid_commands_without_privileges() {
 
 /// Asserts that the help text of the subcommand in `args` lists every flag in `args`.
 #[track_caller]
-fn assert_flags_exist(backup: &Backup, args: &[Value]) {
+fn assert_flags_exist(backup: &BackupFixture, args: &[Value]) {
     let args: Vec<&str> = args.iter().map(|arg| arg.as_str().unwrap()).collect();
     let subcommand: Vec<&str> =
         args.iter().copied().take_while(|arg| !arg.starts_with("--")).collect();
-    let help = backup.run(&[&subcommand, &["--help"][..]].concat()).ok().stdout_text();
+    let help = backup.run(&[&subcommand, &["--help"][..]].concat()).assert_ok().stdout_text();
     for flag in args.iter().filter(|arg| arg.starts_with("--")) {
         let name = flag.split('=').next().unwrap();
         assert!(help.contains(name), "{subcommand:?} has no {name}");
@@ -331,7 +331,7 @@ fn scheduled_drills_distinguish_verdicts_from_transient_errors() {
     }
     let command: Vec<Value> =
         value("ExecStart").unwrap().split(' ').skip(1).map(Into::into).collect();
-    assert_flags_exist(&Backup::without_repository(), &command);
+    assert_flags_exist(&BackupFixture::without_repository(), &command);
 
     let text = read_example("systemd/etcdr-drill.timer");
     let (sections, settings) = parse_unit(&text);
@@ -369,7 +369,7 @@ fn agent_unit_is_hardened_and_runs_a_valid_command() {
 
     let command: Vec<Value> =
         value("ExecStart").unwrap().split(' ').skip(1).map(Into::into).collect();
-    assert_flags_exist(&Backup::without_repository(), &command);
+    assert_flags_exist(&BackupFixture::without_repository(), &command);
 }
 
 /// etcd must be able to outlive etcdr, and stop timeouts must exceed both grace periods combined.
@@ -382,7 +382,7 @@ fn services_let_the_supervisor_stop_etcd() {
 
     let command: Vec<Value> =
         value("ExecStart").unwrap().split(' ').skip(1).map(Into::into).collect();
-    assert_flags_exist(&Backup::without_repository(), &command);
+    assert_flags_exist(&BackupFixture::without_repository(), &command);
 
     let defaults = etcdr_schemas::config::Config::default();
     let grace_seconds = (defaults.agent.grace.0 + defaults.node.grace.0).as_secs();

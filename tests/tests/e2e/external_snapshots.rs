@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use etcdr_tests::backup::{Backup, assert_valid, files_under};
-use etcdr_tests::fleet::until;
-use etcdr_tests::oracle::State;
-use etcdr_tests::process::{command, finish, run};
-use etcdr_tests::s3::S3;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::oracle::ClusterContents;
+use etcdr_tests::process::{command, run, run_to_exit};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::skip;
-use etcdr_tests::source::Source;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use hyper::{Method, StatusCode};
@@ -34,21 +34,21 @@ use serde_json::Value;
 const SNAPSHOT_TIME: u64 = 1_713_498_563;
 
 /// Creates a fixture and an empty directory that its commands read as external snapshots.
-fn external_fixture() -> (Backup, PathBuf) {
-    let mut backup = Backup::new();
+fn external_fixture() -> (BackupFixture, PathBuf) {
+    let mut backup = BackupFixture::new();
     let dirs = versions::versions().iter().map(|version| version.dir.display().to_string());
-    backup.set("ETCD_BIN_DIR", &dirs.collect::<Vec<_>>().join(":"));
+    backup.set_env("ETCD_BIN_DIR", &dirs.collect::<Vec<_>>().join(":"));
 
     let dir = backup.dir().join("theirs");
     fs::create_dir(&dir).unwrap();
-    backup.set("ETCDR_REPOSITORY", &format!("files+file://{}", dir.display()));
+    backup.set_env("ETCDR_REPOSITORY", &format!("files+file://{}", dir.display()));
     fs::write(backup.path("etcdr.yaml"), "etcd: none\n").unwrap();
     (backup, dir)
 }
 
 /// Returns the contents of a valid snapshot file from the newest etcd version.
 fn snapshot_bytes() -> Vec<u8> {
-    Source::of(versions::newest()).bytes()
+    SourceSnapshot::for_version(versions::newest()).bytes()
 }
 
 /// Writes a file under `dir`, creating its parent directories, and returns its path.
@@ -82,7 +82,7 @@ fn unix_now() -> u64 {
 fn pack_with_script(script: &str, bytes: &[u8]) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     write_file(dir.path(), "db", bytes);
-    finish(command("sh").args(["-ec", script]).current_dir(dir.path()), &[]).ok().stdout
+    run_to_exit(command("sh").args(["-ec", script]).current_dir(dir.path()), &[]).assert_ok().stdout
 }
 
 pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
@@ -146,10 +146,10 @@ fn first_half(bytes: &[u8]) -> Vec<u8> {
 
 /// Runs a command line, asserts its exit code, and returns its schema-validated JSON report.
 #[track_caller]
-fn run_json(backup: &Backup, line: &str, code: i32) -> Value {
+fn run_json(backup: &BackupFixture, line: &str, code: i32) -> Value {
     let args: Vec<_> = line.split(' ').chain(["--output", "json"]).collect();
-    let report = backup.run(&args).ends_with(code).json();
-    assert_valid(&report);
+    let report = backup.run(&args).assert_code(code).json();
+    assert_matches_schema(&report);
     report
 }
 
@@ -174,15 +174,16 @@ fn drill_verifies_etcdctl_and_etcdutl_files_of_every_version() {
     let (backup, dir) = external_fixture();
     let mut expected = Vec::new();
     for version in versions::versions() {
-        let source = Source::of(version);
+        let source = SourceSnapshot::for_version(version);
         let version_text = version.text();
         let saved = write_file(&dir, format!("{version_text}-etcdctl/backup.db"), &source.bytes());
         // etcdutl cannot save a snapshot, so its test input is a restored data directory.
         let data_dir = dir.join(format!("{version_text}-etcdutl"));
         let saved = saved.to_str().unwrap();
         let data_dir = data_dir.to_str().unwrap();
-        run(&version.restorer(), &["snapshot", "restore", saved, "--data-dir", data_dir]).ok();
-        let revision = source.load.revision;
+        run(&version.restore_tool(), &["snapshot", "restore", saved, "--data-dir", data_dir])
+            .assert_ok();
+        let revision = source.workload.revision;
         for tool in ["etcdctl", "etcdutl"] {
             expected.push(format!("{version_text}-{tool} proven {revision}"));
         }
@@ -210,13 +211,13 @@ fn read_only_bucket_with_k3s_and_kops_snapshots_is_verified() {
         counter.fetch_add(is_write.into(), Ordering::Relaxed);
         is_write.then_some(StatusCode::FORBIDDEN)
     };
-    let s3 = S3::start_with(Arc::new(read_only), None);
+    let s3 = S3Server::start_with(Arc::new(read_only), None);
     let (mut backup, _) = external_fixture();
-    s3.env(&s3.address).iter().for_each(|(name, value)| backup.set(name, value));
+    s3.env(&s3.address).iter().for_each(|(name, value)| backup.set_env(name, value));
     let config = "etcd: none\nrepositories: [{name: k3s, url: 's3://backups/k3s', files: true}]";
     fs::write(backup.path("etcdr.yaml"), config).unwrap();
 
-    let bucket = s3.bucket();
+    let bucket = s3.bucket_dir();
     let bytes = snapshot_bytes();
     let name = format!("etcd-snapshot-server-1-{SNAPSHOT_TIME}");
     write_file(&bucket, format!("k3s/{name}.zip"), &zip(&[(&name, &bytes)]));
@@ -240,11 +241,11 @@ fn read_only_bucket_with_k3s_and_kops_snapshots_is_verified() {
     assert_eq!(list["notices"][0]["code"], "external.inaccessible", "{list}");
     assert_eq!(run_json(&backup, "audit --repository k3s", 0)["totals"]["good"], 2);
 
-    backup.set("ETCDR_REPOSITORY", "files+s3://backups/kops/backups/etcd");
+    backup.set_env("ETCDR_REPOSITORY", "files+s3://backups/kops/backups/etcd");
     backup
         .run(&["drill"])
-        .ends_with(21)
-        .saying(&wording_with("external.known-clusters", &[&"events, main"]));
+        .assert_code(21)
+        .assert_stderr(&wording_with("external.known-clusters", &[&"events, main"]));
     assert_eq!(run_json(&backup, "drill --cluster main", 0)["verdict"], "proven");
     assert_eq!(write_count.load(Ordering::Relaxed), 0);
 }
@@ -261,7 +262,11 @@ fn file_formats_are_detected_by_content_and_files_are_copied_once() {
     let files = [
         ("a.gz", bytes.clone(), "db object"),
         ("b", bytes[..bytes.len() - 32].to_vec(), "db object"),
-        ("c", fs::read(&Source::of(versions::newest()).raw).unwrap(), "db object"),
+        (
+            "c",
+            fs::read(&SourceSnapshot::for_version(versions::newest()).raw_db).unwrap(),
+            "db object",
+        ),
         (
             "d.txt",
             pack_with_script(&format!("touch -d @{SNAPSHOT_TIME} db; gzip -1c db"), &bytes),
@@ -304,32 +309,33 @@ fn file_formats_are_detected_by_content_and_files_are_copied_once() {
 #[test]
 fn commands_read_external_snapshots_without_modifying_the_directory() {
     let (backup, dir) = external_fixture();
-    let source = Source::of(versions::newest());
+    let source = SourceSnapshot::for_version(versions::newest());
     let unprintable_name = OsStr::from_bytes(b"\x1b[2J\xff\n-1713498563.gz");
     write_file(&dir, unprintable_name, &gzip(&source.bytes()));
     write_file(&dir, format!("a-{}", SNAPSHOT_TIME + 60), &flip_middle_bit(source.bytes()));
     let before = files_under(&dir);
 
-    let members = crate::one_member(&backup);
-    crate::try_restore(&backup, &["latest"], &members, &[]).ends_with(20);
+    let members = crate::one_member_layout(&backup);
+    crate::try_restore(&backup, &["latest"], &members, &[]).assert_code(20);
     let receipt = crate::restore(&backup, &["latest", "--fallback"], &members, &[]);
-    State::of(&crate::boot(versions::newest(), members)).assert_same(&source.state);
+    ClusterContents::read(&crate::boot_restored(versions::newest(), members))
+        .assert_same(&source.contents);
 
     let id = receipt["plan"]["source"].as_str().unwrap();
     for name in [id, &id[id.len() - 8..], "latest~1", "1713498563", "@2024-04-19T03:50:00Z"] {
         assert_eq!(
             run_json(&backup, &format!("verify {name}"), 0)["revision"],
-            source.load.revision
+            source.workload.revision
         );
     }
     assert_eq!(run_json(&backup, "inspect latest~1", 0)["ok"], true);
     assert_ne!(run_json(&backup, "snapshot get latest~1 / --prefix", 0)["keys"][0], Value::Null);
-    backup.run(&["snapshot", "get", "latest", "/", "--prefix"]).ends_with(20);
-    assert!(!backup.run(&["snapshot", "list"]).ok().stdout.contains(&0x1b));
+    backup.run(&["snapshot", "get", "latest", "/", "--prefix"]).assert_code(20);
+    assert!(!backup.run(&["snapshot", "list"]).assert_ok().stdout.contains(&0x1b));
 
     let mut open = backup.spawn(&["open", "latest~1", "--socket"]);
     let names_snapshot = |line: &str| line.starts_with("# ") && line.contains(id);
-    until("it is open", || open.log().lines().any(names_snapshot), || open.log());
+    wait_until("it is open", || open.log().lines().any(names_snapshot), || open.log());
     open.signal("TERM");
     assert_eq!(open.wait(), 0);
 
@@ -346,8 +352,8 @@ fn commands_read_external_snapshots_without_modifying_the_directory() {
     ] {
         backup
             .run(&line.split(' ').collect::<Vec<_>>())
-            .ends_with(2)
-            .saying(wording("external.needs-manifests"));
+            .assert_code(2)
+            .assert_stderr(wording("external.needs-manifests"));
     }
     assert_eq!(files_under(&dir), before);
 }
@@ -433,8 +439,8 @@ fn file_that_is_still_being_written_is_incomplete_rather_than_corrupt() {
     assert_eq!(run_json(&backup, "verify latest", 0)["subject"], complete_name);
     backup
         .run(&["verify", &(SNAPSHOT_TIME + 2).to_string()])
-        .ends_with(21)
-        .saying(wording("external.incomplete"));
+        .assert_code(21)
+        .assert_stderr(wording("external.incomplete"));
     assert_eq!(run_json(&backup, "audit", 0)["counts"]["file.incomplete"], 7);
     let copied = run_json(&backup, &format!("copy --all --to {}", backup.repository), 0);
     assert_eq!(copied["totals"]["copied"], 1);

@@ -3,29 +3,29 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::{Backup, assert_valid};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::process::{command, finish};
-use etcdr_tests::source::Source;
+use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload;
 use serde_json::Value;
 
-use crate::place_with_snapshot;
+use crate::backup_with_snapshot;
 
 /// Returns the JSON output of etcd's own `snapshot status` for a file.
 fn etcd_tool_status(version: &EtcdVersion, file: &Path) -> Value {
-    let mut tool = command(version.restorer());
+    let mut tool = command(version.restore_tool());
     tool.env("ETCDCTL_API", "3").args(["snapshot", "status", "--write-out", "json"]).arg(file);
-    finish(&mut tool, &[]).ok().json()
+    run_to_exit(&mut tool, &[]).assert_ok().json()
 }
 
 /// Runs `etcdr inspect`, and returns its schema-validated JSON report.
-fn inspect(backup: &Backup, args: &[&str]) -> Value {
-    let report = backup.json(&[&["inspect"], args].concat());
-    assert_valid(&report);
+fn inspect(backup: &BackupFixture, args: &[&str]) -> Value {
+    let report = backup.run_json(&[&["inspect"], args].concat());
+    assert_matches_schema(&report);
     report
 }
 
@@ -40,25 +40,25 @@ fn assert_status_matches(report: &Value, expected: &Value, version: &EtcdVersion
 }
 
 fn snapshot_file_statistics_match_etcd_tools(version: &EtcdVersion) {
-    let source = Source::of(version);
-    let backup = Backup::without_repository();
+    let source = SourceSnapshot::for_version(version);
+    let backup = BackupFixture::without_repository();
     let file = source.file.display().to_string();
 
     let report = inspect(&backup, &[&file]);
     assert_status_matches(&report, &etcd_tool_status(version, &source.file), version);
     assert_eq!(report["form"], "snapshot_file");
     assert_eq!(report["digest"], "matches");
-    assert_eq!(report["keys"]["revision"], source.load.revision);
-    assert_eq!(report["keys"]["compact_revision"], source.load.compacted);
-    assert_eq!(report["keys"]["live_keys"], source.state.keys.len());
-    assert_eq!(report["leases"]["count"], source.state.leases.len());
+    assert_eq!(report["keys"]["revision"], source.workload.revision);
+    assert_eq!(report["keys"]["compact_revision"], source.workload.compact_revision);
+    assert_eq!(report["keys"]["live_keys"], source.contents.keys.len());
+    assert_eq!(report["leases"]["count"], source.contents.leases.len());
     assert_eq!(report["keys"]["estimated"], false);
 
     let prefix_key_count: u64 =
         prefix_entries(&report).map(|entry| entry["live_keys"].as_u64().unwrap()).sum();
-    assert_eq!(prefix_key_count, source.state.keys.len() as u64);
+    assert_eq!(prefix_key_count, source.contents.keys.len() as u64);
 
-    let keys: Vec<_> = source.state.keys.keys().map(|key| decode_base64(key)).collect();
+    let keys: Vec<_> = source.contents.keys.keys().map(|key| decode_base64(key)).collect();
     for entry in prefix_entries(&report) {
         let prefix = entry["prefix"].as_str().unwrap();
         // A prefix is a key's first two path segments, or the parent directory of a shorter key.
@@ -88,18 +88,18 @@ fn prefix_entries(report: &Value) -> impl Iterator<Item = &Value> {
 /// Compares what a live cluster reports with its snapshot and with a stopped member's data
 /// directory.
 fn snapshot_and_data_directory_match_the_live_cluster(version: &EtcdVersion) {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let mut cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));
     let load = workload::write(&cluster, 11, 6);
     workload::enable_auth(&mut cluster);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let id = backup.save();
 
-    let members = cluster.ask(&["member", "list"]);
+    let members = cluster.ctl_json(&["member", "list"]);
     let cluster_id = members["header"]["cluster_id"].as_u64().unwrap();
     let snapshot_report = inspect(&backup, &[&id]);
     let dir = cluster.members[1].data_dir.clone();
-    let endpoint_status = cluster.ask_at(&cluster.endpoints[1], &["endpoint", "status"]);
+    let endpoint_status = cluster.ctl_json_at(&cluster.endpoints[1], &["endpoint", "status"]);
     let member_id = endpoint_status[0]["Status"]["header"]["member_id"].as_u64().unwrap();
     cluster.kill();
 
@@ -133,7 +133,7 @@ fn snapshot_and_data_directory_match_the_live_cluster(version: &EtcdVersion) {
     assert_eq!(report["cluster"]["id_from"], "log");
 
     let file = backup.path("exported.db");
-    backup.run(&["snapshot", "export", &id, &file]).ok();
+    backup.run(&["snapshot", "export", &id, &file]).assert_ok();
     let exported = inspect(&backup, &[&file]);
     assert_eq!(exported["cluster"]["id"], format!("{cluster_id:x}"));
     assert_eq!(exported["cluster"]["id_from"], "members");
@@ -145,7 +145,7 @@ test_each_version!(snapshot_and_data_directory_match_the_live_cluster);
 
 /// The estimated size after defragmentation is within 25% of the size that etcd achieves.
 fn defragmented_size_estimate_matches_a_real_defragmentation(version: &EtcdVersion) {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let mut cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     let load = workload::write(&cluster, 3, 40);
     cluster.ctl(&["compaction", "--physical", &load.revision.to_string()]);
@@ -175,8 +175,8 @@ test_each_version!(defragmented_size_estimate_matches_a_real_defragmentation);
 
 #[test]
 fn corrupt_file_is_reported_with_exit_code_20() {
-    let source = Source::of(newest());
-    let backup = Backup::without_repository();
+    let source = SourceSnapshot::for_version(newest());
+    let backup = BackupFixture::without_repository();
     let file = backup.path("damaged.db");
     let mut bytes = source.bytes();
     let intact_report = inspect(&backup, &[&source.file.display().to_string()]);
@@ -184,7 +184,7 @@ fn corrupt_file_is_reported_with_exit_code_20() {
     // Overwrites the header of a leaf page in the bucket `key`.
     let report = backup
         .run(&["inspect", &source.file.display().to_string(), "--output", "json"])
-        .ok()
+        .assert_ok()
         .json();
     let pages = report["space"]["size"].as_u64().unwrap() / 4096;
     let leaf_offset =
@@ -198,7 +198,7 @@ fn corrupt_file_is_reported_with_exit_code_20() {
     bytes[offset..offset + 16].fill(0xee);
     std::fs::write(&file, &bytes).unwrap();
 
-    let output = backup.run(&["inspect", &file]).ends_with(20).saying("next:");
+    let output = backup.run(&["inspect", &file]).assert_code(20).assert_stderr("next:");
     let text = output.stdout_text();
     assert!(
         text.contains(wording("inspect.damaged-mark"))
@@ -206,8 +206,8 @@ fn corrupt_file_is_reported_with_exit_code_20() {
         "{text}"
     );
 
-    let report = backup.run(&["inspect", &file, "--output", "json"]).ends_with(20).json();
-    assert_valid(&report);
+    let report = backup.run(&["inspect", &file, "--output", "json"]).assert_code(20).json();
+    assert_matches_schema(&report);
     assert_eq!(report["digest"], "differs");
     assert_eq!(report["status"], Value::Null);
     let codes: Vec<_> = report["findings"]
@@ -240,23 +240,23 @@ fn starts_with_mvcc_record(elements: &[u8]) -> bool {
 #[test]
 #[ignore = "extended: slow"]
 fn corrupt_snapshot_data_is_inspected_as_far_as_possible() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(newest(), 1, &PathBuf::from(backup.path("live")));
     // Writes enough data for several frames.
     workload::write_bulk(&cluster, 5, 12);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     backup.save();
     drop(cluster);
 
-    let image = backup.objects().into_iter().find(|key| key.ends_with(".db.zst.age")).unwrap();
-    let path = backup.object(&image);
+    let image = backup.object_keys().into_iter().find(|key| key.ends_with(".db.zst.age")).unwrap();
+    let path = backup.object_path(&image);
     let mut bytes = std::fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
 
-    let report = backup.run(&["inspect", "latest", "--output", "json"]).ends_with(20).json();
-    assert_valid(&report);
+    let report = backup.run(&["inspect", "latest", "--output", "json"]).assert_code(20).json();
+    assert_matches_schema(&report);
     let codes: Vec<_> = report["findings"]
         .as_array()
         .unwrap()
@@ -272,30 +272,33 @@ fn corrupt_snapshot_data_is_inspected_as_far_as_possible() {
 
 #[test]
 fn unusable_inputs_fail_with_a_specific_error() {
-    let (backup, id) = place_with_snapshot(newest());
-    let source = Source::of(newest());
-    backup.run(&["inspect", &backup.path("no-such-file")]).ends_with(1).saying("no-such-file");
+    let (backup, id) = backup_with_snapshot(newest());
+    let source = SourceSnapshot::for_version(newest());
+    backup
+        .run(&["inspect", &backup.path("no-such-file")])
+        .assert_code(1)
+        .assert_stderr("no-such-file");
 
     let compressed = backup.path("x.db.gz");
     let mut shell = command("/bin/sh");
     shell.args(["-c", "gzip -1c \"$1\" > \"$2\"", "sh"]).arg(&source.file).arg(&compressed);
-    finish(&mut shell, &[]).ok();
-    backup.run(&["inspect", &compressed]).ok();
+    run_to_exit(&mut shell, &[]).assert_ok();
+    backup.run(&["inspect", &compressed]).assert_ok();
 
     std::fs::write(backup.path("zeros"), vec![0; 100_000]).unwrap();
-    let output = backup.run(&["inspect", &backup.path("zeros")]).ends_with(20);
+    let output = backup.run(&["inspect", &backup.path("zeros")]).assert_code(20);
     assert!(output.stdout_text().contains("bolt.meta.invalid"), "{}", output.stdout_text());
 
     std::fs::write(backup.path("empty"), b"").unwrap();
-    backup.run(&["inspect", &backup.path("empty")]).ends_with(20);
+    backup.run(&["inspect", &backup.path("empty")]).assert_code(20);
 
     std::fs::create_dir(backup.path("dir")).unwrap();
-    backup.run(&["inspect", &backup.path("dir")]).ends_with(1).saying("member/snap/db");
+    backup.run(&["inspect", &backup.path("dir")]).assert_code(1).assert_stderr("member/snap/db");
 
     // Encrypted snapshot data cannot be inspected without the decryption key.
     let mut backup = backup;
-    backup.unset("ETCDR_IDENTITY");
-    backup.run(&["inspect", &id]).ends_with(12);
+    backup.unset_env("ETCDR_IDENTITY");
+    backup.run(&["inspect", &id]).assert_code(12);
 }
 
 /// Compares the text report for a checked-in snapshot with `inspect.txt`. Set `ETCDR_BLESS=1` to
@@ -304,9 +307,9 @@ fn unusable_inputs_fail_with_a_specific_error() {
 fn text_report_matches_the_golden_file() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let file = "restore-engine/tests/data/busy-3.5.30.db";
-    let mut etcdr = command(etcdr_tests::backup::etcdr());
+    let mut etcdr = command(etcdr_tests::backup::etcdr_binary());
     etcdr.args(["inspect", file, "--top", "5", "--wide"]).current_dir(&root);
-    let text = finish(&mut etcdr, &[]).ok().stdout_text();
+    let text = run_to_exit(&mut etcdr, &[]).assert_ok().stdout_text();
 
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/inspect.txt");
     if std::env::var_os("ETCDR_BLESS").is_some() {

@@ -39,43 +39,48 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::{Backup, assert_valid, etcdr};
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt, initial_cluster};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema, etcdr_binary};
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, initial_cluster};
 use etcdr_tests::namespaces;
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::versions::{self, EtcdVersion};
 use serde_json::Value;
 
 /// Returns the layout of a single member, `m0`, with its data directory under `restored/`.
-fn one_member(backup: &Backup) -> Vec<MemberAt> {
-    vec![MemberAt::new("m0", Path::new(&backup.path("restored/m0")).to_owned())]
+fn one_member_layout(backup: &BackupFixture) -> Vec<TestMember> {
+    vec![TestMember::new("m0", Path::new(&backup.path("restored/m0")).to_owned())]
 }
 
 /// Returns the layout of three members, `m0` to `m2`, with data directories under `restored/`.
-fn three_members(backup: &Backup) -> Vec<MemberAt> {
+fn three_member_layout(backup: &BackupFixture) -> Vec<TestMember> {
     let dir = PathBuf::from(backup.path("restored"));
-    (0..3).map(|n| MemberAt::new(&format!("m{n}"), dir.join(format!("m{n}")))).collect()
+    (0..3).map(|n| TestMember::new(&format!("m{n}"), dir.join(format!("m{n}")))).collect()
 }
 
 /// Restores `source` into the data directories of all `members` and returns the receipt. Panics if
 /// the restore fails, but accepts warnings.
 #[track_caller]
-fn restore(backup: &Backup, source: &[&str], members: &[MemberAt], extra_args: &[&str]) -> Value {
+fn restore(
+    backup: &BackupFixture,
+    source: &[&str],
+    members: &[TestMember],
+    extra_args: &[&str],
+) -> Value {
     let output = try_restore(backup, source, members, extra_args);
-    let output = if output.code == 3 { output } else { output.ok() };
+    let output = if output.code == 3 { output } else { output.assert_ok() };
 
     let receipt = output.json();
-    assert_valid(&receipt);
+    assert_matches_schema(&receipt);
     receipt
 }
 
 /// Runs `etcdr restore` for all `members` and returns its output without checking the exit code.
 fn try_restore(
-    backup: &Backup,
+    backup: &BackupFixture,
     source: &[&str],
-    members: &[MemberAt],
+    members: &[TestMember],
     extra_args: &[&str],
-) -> Said {
+) -> CommandOutput {
     let dir = members[0].data_dir.parent().expect("a parent").display().to_string();
     let cluster = initial_cluster(members);
     let common_args = ["--all-members", &dir, "--initial-cluster", &cluster, "--output", "json"];
@@ -84,13 +89,13 @@ fn try_restore(
 }
 
 /// Starts an etcd cluster on the restored data directories of `members`.
-fn boot(version: &EtcdVersion, members: Vec<MemberAt>) -> Cluster {
-    Cluster::boot(version, members, Extra::default())
+fn boot_restored(version: &EtcdVersion, members: Vec<TestMember>) -> Cluster {
+    Cluster::from_members(version, members, ClusterSettings::default())
 }
 
 /// Returns the hash and the compact revision from the `hash_kv` field of a report.
 #[track_caller]
-fn hash_of(report: &Value) -> (u64, i64) {
+fn reported_hash_kv(report: &Value) -> (u64, i64) {
     let hash_kv = &report["hash_kv"];
     let value = hash_kv["hash"].as_u64().unwrap_or_else(|| panic!("no hash in {report}"));
     (value, hash_kv["compact_revision"].as_i64().expect("a compact revision"))
@@ -98,24 +103,24 @@ fn hash_of(report: &Value) -> (u64, i64) {
 
 /// Creates a repository, imports the source snapshot for `version` into it, and returns the fixture
 /// and the snapshot ID.
-fn place_with_snapshot(version: &EtcdVersion) -> (Backup, String) {
-    let backup = Backup::new();
-    let source = etcdr_tests::source::Source::of(version);
+fn backup_with_snapshot(version: &EtcdVersion) -> (BackupFixture, String) {
+    let backup = BackupFixture::new();
+    let source = etcdr_tests::source::SourceSnapshot::for_version(version);
     let file = source.file.display().to_string();
-    let id = backup.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
+    let id = backup.run(&["snapshot", "import", &file]).assert_ok().stdout_text().trim().to_owned();
     (backup, id)
 }
 
 /// Starts a single-member cluster and points the commands of `backup` at it.
-fn one_member_cluster(backup: &mut Backup) -> Cluster {
+fn one_member_cluster(backup: &mut BackupFixture) -> Cluster {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster
 }
 
 /// Asserts that the `restored/` directory is missing or empty, so no partial restore remains.
 #[track_caller]
-fn assert_nothing_restored(backup: &Backup) {
+fn assert_nothing_restored(backup: &BackupFixture) {
     let dir = PathBuf::from(backup.path("restored"));
 
     let leftovers: Vec<_> =
@@ -127,17 +132,20 @@ fn assert_nothing_restored(backup: &Backup) {
 /// `$1` is the path of the `etcdr` binary. The script must exit with code 99 if a mount fails.
 ///
 /// Returns `None`, and records a skip, where namespaces are unavailable.
-fn in_namespace(backup: &Backup, script: &str) -> Option<Said> {
+fn run_in_namespace(backup: &BackupFixture, script: &str) -> Option<CommandOutput> {
     if !namespaces::available() {
         return None;
     }
 
     let mut unshare = command("unshare");
-    unshare.args(["-Urm", "/bin/sh", "-uc", script, "sh"]).arg(etcdr()).current_dir(backup.dir());
+    unshare
+        .args(["-Urm", "/bin/sh", "-uc", script, "sh"])
+        .arg(etcdr_binary())
+        .current_dir(backup.dir());
     unshare.env("ETCDR_IDENTITY", backup.path("keys/identity.txt"));
     unshare.env("ETCDR_REPOSITORY", &backup.repository);
 
-    let output = finish(&mut unshare, &[]);
+    let output = run_to_exit(&mut unshare, &[]);
     let mount_failed = output.code == 99 || output.stderr.contains("unshare");
     assert!(!mount_failed, "nothing can be mounted here: {}", output.stderr);
     Some(output)

@@ -11,45 +11,49 @@ mod reconfiguration;
 use std::fs;
 use std::path::Path;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::fleet::until;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::{Said, run};
+use etcdr_tests::process::{CommandOutput, run};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::json;
 
 /// Starts a single-member cluster, and waits until it serves requests.
-fn start_single_node(backup: &Backup, version: &EtcdVersion) -> Node {
-    let mut node = Node::fleet(backup, version, &["a"]).remove(0);
+fn start_single_node(backup: &BackupFixture, version: &EtcdVersion) -> Node {
+    let mut node = Node::new_cluster(backup, version, &["a"]).remove(0);
     node.start(backup);
-    node.is("running", "");
+    node.wait_for_phase("running", "");
     wait_until_serving(version, &node);
     node
 }
 
 /// Starts a three-member cluster, and waits until every member serves requests.
-fn start_three_nodes(backup: &Backup, version: &EtcdVersion, on_data_loss: &str) -> Vec<Node> {
-    let mut nodes = Node::fleet(backup, version, &["a", "b", "c"]);
+fn start_three_nodes(
+    backup: &BackupFixture,
+    version: &EtcdVersion,
+    on_data_loss: &str,
+) -> Vec<Node> {
+    let mut nodes = Node::new_cluster(backup, version, &["a", "b", "c"]);
     for node in &mut nodes {
         node.config["node"]["on_data_loss"] = json!(on_data_loss);
-        node.write();
+        node.write_config();
         node.start(backup);
     }
     nodes.iter().for_each(|node| wait_until_serving(version, node));
     nodes
 }
 
-fn etcdctl(version: &EtcdVersion, node: &Node, args: &[&str]) -> Said {
-    let endpoint = format!("--endpoints={}", node.client);
+fn etcdctl(version: &EtcdVersion, node: &Node, args: &[&str]) -> CommandOutput {
+    let endpoint = format!("--endpoints={}", node.client_url);
     run(&version.tool("etcdctl"), &[&[endpoint.as_str(), "--command-timeout=3s"], args].concat())
 }
 
 #[track_caller]
 fn wait_until_serving(version: &EtcdVersion, node: &Node) {
     let responds = || etcdctl(version, node, &["get", "no-such-key"]).code == 0;
-    until(&format!("{} serves", node.name), responds, || node.said());
+    wait_until(&format!("{} serves", node.name), responds, || node.log());
 }
 
 /// Waits until the supervisor has recorded its member ID, and returns that ID. From then on, a
@@ -57,12 +61,12 @@ fn wait_until_serving(version: &EtcdVersion, node: &Node) {
 #[track_caller]
 fn wait_for_member_id(node: &Node) -> u64 {
     let read_record = || -> serde_json::Value {
-        let bytes = fs::read(node.state("member.json")).unwrap_or_default();
+        let bytes = fs::read(node.state_file("member.json")).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     };
     let is_recorded =
         || read_record()["member_id"].is_string() || read_record()["member_id"].is_u64();
-    until("the member is remembered", is_recorded, || node.said());
+    wait_until("the member is remembered", is_recorded, || node.log());
 
     let hex_id = read_record()["member_id"].as_str().unwrap_or_default().to_owned();
     u64::from_str_radix(&hex_id, 16).unwrap()
@@ -72,10 +76,10 @@ fn wait_for_member_id(node: &Node) -> u64 {
 /// its election.
 #[track_caller]
 fn wait_for_cluster_version(node: &Node, minor: &str) {
-    let port = node.client.rsplit(':').next().unwrap().parse().unwrap();
-    let response = || etcdr_tests::fleet::get(port, "/version").1;
+    let port = node.client_url.rsplit(':').next().unwrap().parse().unwrap();
+    let response = || etcdr_tests::fleet::http_get(port, "/version").1;
     let expected = format!(r#""etcdcluster":"{minor}."#);
-    until("the cluster version is set", || response().contains(&expected), response);
+    wait_until("the cluster version is set", || response().contains(&expected), response);
 }
 
 /// Returns the IDs of the started voting members, or an empty list if etcd does not respond.
@@ -92,27 +96,27 @@ fn voter_ids(version: &EtcdVersion, node: &Node) -> Vec<u64> {
 }
 
 fn etcd_survives_the_supervisor_and_the_next_supervisor_adopts_it(version: &EtcdVersion) {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let mut node = start_single_node(&backup, version);
-    etcdctl(version, &node, &["put", "k", "v"]).ok();
+    etcdctl(version, &node, &["put", "k", "v"]).assert_ok();
     let pid = node.etcd_pid().unwrap();
 
     node.kill();
-    assert_eq!(etcdctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nv\n");
+    assert_eq!(etcdctl(version, &node, &["get", "k"]).assert_ok().stdout_text(), "k\nv\n");
 
     node.start(&backup);
-    node.is("running", "");
-    until("it is the same etcd", || node.etcd_pid() == Some(pid), || node.said());
+    node.wait_for_phase("running", "");
+    wait_until("it is the same etcd", || node.etcd_pid() == Some(pid), || node.log());
 
     // If etcd exits, the supervisor restarts it on the same data.
     node.kill_etcd();
-    until(
+    wait_until(
         "etcd runs again",
         || node.etcd_pid().is_some_and(|new_pid| new_pid != pid),
-        || node.said(),
+        || node.log(),
     );
     wait_until_serving(version, &node);
-    assert_eq!(etcdctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nv\n");
+    assert_eq!(etcdctl(version, &node, &["get", "k"]).assert_ok().stdout_text(), "k\nv\n");
 
     let pid = node.etcd_pid().unwrap();
     node.stop();
@@ -123,9 +127,9 @@ test_each_version!(etcd_survives_the_supervisor_and_the_next_supervisor_adopts_i
 
 #[test]
 fn etcd_stops_with_the_supervisor_if_configured() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.config["node"]["on_supervisor_death"] = json!("stop");
 
     // Uses an etcd configuration file instead of flags.
@@ -133,32 +137,32 @@ fn etcd_stops_with_the_supervisor_if_configured() {
     fs::write(backup.path("etcd.yaml"), flags.to_string()).unwrap();
     node.config["node"]["flags"] = json!({});
     node.config["node"]["config_file"] = json!(backup.path("etcd.yaml"));
-    node.write();
+    node.write_config();
 
     node.start(&backup);
-    node.is("running", "");
+    node.wait_for_phase("running", "");
     wait_until_serving(version, &node);
 
     let pid = node.status()["etcd_pid"].as_i64().unwrap();
     node.kill();
     let has_exited = || !Path::new(&format!("/proc/{pid}")).exists();
-    until("etcd has ended", has_exited, || node.said());
+    wait_until("etcd has ended", has_exited, || node.log());
 }
 
 /// A failure of the storage backend, the agent's port or the agent itself does not affect etcd.
 #[test]
 #[ignore = "extended: slow"]
 fn agent_failures_do_not_affect_etcd() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let occupied_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.config["agent"]["http"] = json!(occupied_port.local_addr().unwrap().to_string());
-    node.write();
+    node.write_config();
     node.start(&backup);
 
-    let has_failed = || node.said().contains(wording("node.agent-exited"));
-    until("the agent has failed", has_failed, || node.said());
+    let has_failed = || node.log().contains(wording("node.agent-exited"));
+    wait_until("the agent has failed", has_failed, || node.log());
     wait_until_serving(version, &node);
     let pid = node.etcd_pid();
     assert!(pid.is_some());
@@ -175,15 +179,15 @@ fn agent_failures_do_not_affect_etcd() {
         text.split(' ').nth(1).map(str::to_owned)
     };
     let has_status = |path, code: &str| http_status(path).as_deref() == Some(code);
-    until(
+    wait_until(
         "both are ready",
         || has_status("/readyz", "200") && has_status("/etcd/readyz", "200"),
-        || node.said(),
+        || node.log(),
     );
 
-    let repository = backup.object("");
+    let repository = backup.object_path("");
     fs::rename(&repository, backup.path("away")).unwrap();
-    until("nothing can be saved", || has_status("/readyz", "503"), || node.said());
+    wait_until("nothing can be saved", || has_status("/readyz", "503"), || node.log());
     assert!(has_status("/etcd/readyz", "200"), "etcd serves all the same");
     fs::rename(backup.path("away"), &repository).unwrap();
     node.stop();
@@ -193,9 +197,9 @@ fn agent_failures_do_not_affect_etcd() {
 #[ignore = "extended: slow"]
 fn member_that_lost_its_data_rejoins_as_a_new_member() {
     for version in versions::versions() {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let mut nodes = start_three_nodes(&backup, version, "join");
-        etcdctl(version, &nodes[0], &["put", "k", "v"]).ok();
+        etcdctl(version, &nodes[0], &["put", "k", "v"]).assert_ok();
 
         let old_id = wait_for_member_id(&nodes[2]);
         nodes[2].kill_etcd();
@@ -204,12 +208,12 @@ fn member_that_lost_its_data_rejoins_as_a_new_member() {
             let ids = voter_ids(version, &nodes[0]);
             ids.len() == 3 && !ids.contains(&old_id)
         };
-        until("there are three voters again", is_replaced, || nodes[2].said());
+        wait_until("there are three voters again", is_replaced, || nodes[2].log());
         wait_until_serving(version, &nodes[2]);
 
         let permissions = nodes[2].data_dir().metadata().unwrap().permissions();
         assert_eq!(std::os::unix::fs::PermissionsExt::mode(&permissions) & 0o777, 0o700);
-        let read = etcdctl(version, &nodes[2], &["get", "k", "--consistency=s"]).ok();
+        let read = etcdctl(version, &nodes[2], &["get", "k", "--consistency=s"]).assert_ok();
         assert_eq!(read.stdout_text(), "k\nv\n");
         nodes.iter_mut().for_each(Node::stop);
     }
@@ -228,7 +232,7 @@ fn corrupt_first_wal_segment(node: &Node) {
 
 /// Deletes the data directory, and makes the member record refer to a different file system.
 fn simulate_other_disk(node: &Node) {
-    let file = node.state("member.json");
+    let file = node.state_file("member.json");
     let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     record["disk"]["file_system"] = json!(1);
     fs::write(file, record.to_string()).unwrap();
@@ -237,7 +241,7 @@ fn simulate_other_disk(node: &Node) {
 
 /// Changes the member ID in the member record, so that the data belongs to a different member.
 fn simulate_other_member(node: &Node) {
-    let file = node.state("member.json");
+    let file = node.state_file("member.json");
     let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     record["member_id"] = json!("1");
     fs::write(file, record.to_string()).unwrap();
@@ -248,7 +252,7 @@ fn simulate_other_member(node: &Node) {
 #[ignore = "extended: slow"]
 fn data_loss_is_distinguished_from_an_unexpected_disk_or_member() {
     type Damage = fn(&Node);
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let cases: [(&str, Damage, &str, &str); 6] = [
         (
@@ -285,7 +289,7 @@ fn data_loss_is_distinguished_from_an_unexpected_disk_or_member() {
 
         damage(&node);
         node.start(&backup);
-        node.is(phase, reason);
+        node.wait_for_phase(phase, reason);
         if phase != "running" {
             assert!(node.etcd_pid().is_none(), "{name}: etcd was started");
         }
@@ -299,14 +303,14 @@ fn data_loss_is_distinguished_from_an_unexpected_disk_or_member() {
 
 /// etcd skips an empty Raft snapshot file, so the supervisor must not treat one as corruption.
 fn empty_raft_snapshot_from_a_power_failure_is_not_corruption(version: &EtcdVersion) {
-    let backup = Backup::new();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let backup = BackupFixture::new();
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.config["node"]["flags"]["snapshot-count"] = json!(5);
-    node.write();
+    node.write_config();
     node.start(&backup);
     wait_until_serving(version, &node);
     for n in 0..30 {
-        etcdctl(version, &node, &["put", "k", &n.to_string()]).ok();
+        etcdctl(version, &node, &["put", "k", &n.to_string()]).assert_ok();
     }
     wait_for_member_id(&node);
 
@@ -315,15 +319,15 @@ fn empty_raft_snapshot_from_a_power_failure_is_not_corruption(version: &EtcdVers
         let paths = snap_dir.read_dir().unwrap().flatten().map(|entry| entry.path());
         paths.filter(|path| path.extension().is_some_and(|extension| extension == "snap")).max()
     };
-    until("there is a raft snapshot", || newest_raft_snapshot().is_some(), || node.said());
+    wait_until("there is a raft snapshot", || newest_raft_snapshot().is_some(), || node.log());
     node.stop();
 
     // Simulates a file whose name reached the disk but whose contents did not.
     fs::write(snap_dir.join("00000000000000ff-00000000000000ff.snap"), "").unwrap();
     node.start(&backup);
-    node.is("running", "");
+    node.wait_for_phase("running", "");
     wait_until_serving(version, &node);
-    assert_eq!(etcdctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\n29\n");
+    assert_eq!(etcdctl(version, &node, &["get", "k"]).assert_ok().stdout_text(), "k\n29\n");
     node.stop();
 }
 test_each_version!(empty_raft_snapshot_from_a_power_failure_is_not_corruption);
@@ -333,8 +337,8 @@ test_each_version!(empty_raft_snapshot_from_a_power_failure_is_not_corruption);
 #[ignore = "extended: slow"]
 fn members_restart_before_the_cluster_version_is_decided() {
     for version in versions::versions() {
-        let backup = Backup::new();
-        let mut nodes = Node::fleet(&backup, version, &["a", "b", "c"]);
+        let backup = BackupFixture::new();
+        let mut nodes = Node::new_cluster(&backup, version, &["a", "b", "c"]);
         nodes[..2].iter_mut().for_each(|node| node.start(&backup));
         nodes[..2].iter().for_each(|node| wait_until_serving(version, node));
         nodes[..2].iter().for_each(|node| wait_for_cluster_version(node, "3.0"));
@@ -343,7 +347,7 @@ fn members_restart_before_the_cluster_version_is_decided() {
             wait_for_member_id(node);
             node.stop();
             node.start(&backup);
-            node.is("running", "");
+            node.wait_for_phase("running", "");
         }
 
         nodes[2].start(&backup);
@@ -356,17 +360,17 @@ fn members_restart_before_the_cluster_version_is_decided() {
 #[test]
 #[ignore = "extended: slow"]
 fn full_validation_checks_every_page_within_its_time_limit() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let mut node = start_single_node(&backup, version);
 
     // Writes enough data that no host can check every page within a millisecond.
     let value = "v".repeat(100_000);
     for n in 0..300 {
-        etcdctl(version, &node, &["put", &format!("k{n:03}"), &value]).ok();
+        etcdctl(version, &node, &["put", &format!("k{n:03}"), &value]).assert_ok();
     }
     // Otherwise the leaf chosen below may be a free page, whose corruption is harmless.
-    etcdctl(version, &node, &["--command-timeout=60s", "defrag"]).ok();
+    etcdctl(version, &node, &["--command-timeout=60s", "defrag"]).assert_ok();
     wait_for_member_id(&node);
     node.stop();
 
@@ -383,31 +387,31 @@ fn full_validation_checks_every_page_within_its_time_limit() {
     fs::write(&db, bytes).unwrap();
 
     node.config["node"]["validation"] = json!("full");
-    node.write();
+    node.write_config();
     node.start(&backup);
-    node.is("resting", "page");
+    node.wait_for_phase("resting", "page");
     node.stop();
 
     node.config["node"]["max_validation"] = json!("1ms");
-    node.write();
+    node.write_config();
     node.start(&backup);
-    let has_timed_out = || node.said().contains(wording("node.check-timeout"));
-    until("the check is given up", has_timed_out, || node.said());
+    let has_timed_out = || node.log().contains(wording("node.check-timeout"));
+    wait_until("the check is given up", has_timed_out, || node.log());
 }
 
 /// After an unclean shutdown, the supervisor checks that MVCC records are consistent with each
 /// other. It reports a problem but starts etcd anyway.
 #[test]
 fn inconsistent_record_is_reported_and_etcd_still_runs() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let mut node = start_single_node(&backup, version);
-    etcdctl(version, &node, &["put", "planted", "v"]).ok();
+    etcdctl(version, &node, &["put", "planted", "v"]).assert_ok();
     wait_for_member_id(&node);
     node.stop();
 
     node.start(&backup);
-    node.is("running", wording("node.healthy"));
+    node.wait_for_phase("running", wording("node.healthy"));
     assert_eq!(node.status()["why"], wording("node.healthy"), "nothing is wrong yet");
     wait_until_serving(version, &node);
     node.kill();
@@ -430,7 +434,7 @@ fn inconsistent_record_is_reported_and_etcd_still_runs() {
     fs::write(&db, bytes).unwrap();
 
     node.start(&backup);
-    node.is("running", wording("node.corrupt"));
+    node.wait_for_phase("running", wording("node.corrupt"));
     assert!(node.status()["next"].as_str().unwrap().contains("node replace"));
     wait_until_serving(version, &node);
     node.stop();
@@ -438,54 +442,54 @@ fn inconsistent_record_is_reported_and_etcd_still_runs() {
 
 #[test]
 fn crash_loop_is_reported_and_restarts_back_off() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.config["node"]["flags"]["no-such-flag"] = json!(1);
     node.config["node"]["restarts"] = json!(2);
-    node.write();
+    node.write_config();
 
     node.start(&backup);
-    node.is("waiting", &wording_with("node.crash-loop", &[&3]));
-    assert!(node.said().contains(wording("node.crash-loop-log")));
-    assert!(node.said().contains("no-such-flag"), "etcd's own words are in the log");
+    node.wait_for_phase("waiting", &wording_with("node.crash-loop", &[&3]));
+    assert!(node.log().contains(wording("node.crash-loop-log")));
+    assert!(node.log().contains("no-such-flag"), "etcd's own words are in the log");
     node.stop();
 }
 
 #[test]
 fn unresponsive_etcd_is_killed_after_the_grace_period() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.config["node"]["grace"] = json!("1s");
-    node.write();
+    node.write_config();
     node.start(&backup);
-    node.is("running", "");
+    node.wait_for_phase("running", "");
     wait_until_serving(version, &node);
 
     let pid = node.etcd_pid().unwrap();
-    run(Path::new("/bin/kill"), &["-STOP".to_owned(), pid.to_string()]).ok();
+    run(Path::new("/bin/kill"), &["-STOP".to_owned(), pid.to_string()]).assert_ok();
     node.stop();
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
 }
 
 #[test]
 fn empty_cluster_is_not_bootstrapped_if_snapshots_exist() {
-    let (backup, _) = crate::place_with_snapshot(versions::newest());
+    let (backup, _) = crate::backup_with_snapshot(versions::newest());
     let version = versions::newest();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.start(&backup);
-    node.is("resting", "snapshots");
+    node.wait_for_phase("resting", "snapshots");
     assert!(!node.data_dir().exists());
 
-    let repository = backup.object("");
+    let repository = backup.object_path("");
     fs::rename(&repository, backup.path("away")).unwrap();
-    let _ = node.ask(&backup, &["retry"]);
-    node.is("waiting", wording("node.snapshots-unknown"));
+    let _ = node.run_subcommand(&backup, &["retry"]);
+    node.wait_for_phase("waiting", wording("node.snapshots-unknown"));
     fs::rename(backup.path("away"), &repository).unwrap();
 
-    node.start_with(&backup, &["--bootstrap-empty"]);
-    node.is("running", "");
+    node.start_with_args(&backup, &["--bootstrap-empty"]);
+    node.wait_for_phase("running", "");
     wait_until_serving(version, &node);
     node.stop();
 }
@@ -493,7 +497,7 @@ fn empty_cluster_is_not_bootstrapped_if_snapshots_exist() {
 #[test]
 #[ignore = "extended: needs several etcd versions"]
 fn etcd_version_that_is_incompatible_with_the_data_is_not_started() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let old_version = versions::oldest();
     let new_version = versions::newest();
     let mut node = start_single_node(&backup, new_version);
@@ -506,43 +510,48 @@ fn etcd_version_that_is_incompatible_with_the_data_is_not_started() {
     }
 
     node.config["node"]["etcd_bin_dir"] = json!(old_version.dir);
-    node.write();
+    node.write_config();
     node.start(&backup);
-    node.is("waiting", wording("node.incompatible-version"));
+    node.wait_for_phase("waiting", wording("node.incompatible-version"));
     assert!(node.etcd_pid().is_none());
 }
 
 #[test]
 fn operator_can_replace_a_member_and_remove_another() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let nodes = start_three_nodes(&backup, version, "fail");
     let old_id = wait_for_member_id(&nodes[2]);
     nodes[2].kill_etcd();
     fs::remove_dir_all(nodes[2].data_dir()).unwrap();
-    nodes[2].is("resting", wording("node.data-missing"));
+    nodes[2].wait_for_phase("resting", wording("node.data-missing"));
 
-    let preview =
-        nodes[2].ask(&backup, &["replace"]).ok().saying(wording("node.needs-confirmation"));
+    let preview = nodes[2]
+        .run_subcommand(&backup, &["replace"])
+        .assert_ok()
+        .assert_stderr(wording("node.needs-confirmation"));
     assert!(preview.stdout_text().contains(wording("node.replace-plan")), "{preview:?}");
-    nodes[2].ask(&backup, &["replace", "--yes"]).ok().saying("running");
+    nodes[2].run_subcommand(&backup, &["replace", "--yes"]).assert_ok().assert_stderr("running");
     let is_replaced = || {
         voter_ids(version, &nodes[0]).len() == 3 && !voter_ids(version, &nodes[0]).contains(&old_id)
     };
-    until("there are three voters again", is_replaced, || nodes[2].said());
+    wait_until("there are three voters again", is_replaced, || nodes[2].log());
 
     let running_id = wait_for_member_id(&nodes[0]);
-    nodes[0].ask(&backup, &["replace", "--yes"]).ends_with(1).saying("etcdr node leave --yes");
+    nodes[0]
+        .run_subcommand(&backup, &["replace", "--yes"])
+        .assert_code(1)
+        .assert_stderr("etcdr node leave --yes");
     assert!(voter_ids(version, &nodes[0]).contains(&running_id));
 
-    let status = nodes[0].ask(&backup, &["status"]).ok();
+    let status = nodes[0].run_subcommand(&backup, &["status"]).assert_ok();
     let healthy = format!("running: {}", wording("node.healthy"));
     assert!(status.stdout_text().contains(&healthy), "{status:?}");
 
     wait_for_member_id(&nodes[1]);
-    let leave_output = nodes[1].ask(&backup, &["leave", "--yes"]);
+    let leave_output = nodes[1].run_subcommand(&backup, &["leave", "--yes"]);
     assert!(leave_output.stderr.contains(wording("node.left-cluster")), "{leave_output:?}");
-    until("two are left", || voter_ids(version, &nodes[0]).len() == 2, || nodes[1].said());
+    wait_until("two are left", || voter_ids(version, &nodes[0]).len() == 2, || nodes[1].log());
 
     let has_moved_data = nodes[1]
         .data_dir()

@@ -1,41 +1,45 @@
 //! `etcdr open` serves a recovery point until it is interrupted, and then removes its sandbox.
 //! `tests/kube` covers the command with a real API server.
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::fleet::until;
-use etcdr_tests::process::{Running, run};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::process::{BackgroundProcess, run};
 use etcdr_tests::wording::wording;
 use etcdr_tests::{versions, workload};
 
-use crate::stream::lease;
-use crate::stream::{archived, archiving};
+use crate::stream::grant_lease;
+use crate::stream::{start_archiving, wait_for_archive};
 
 /// Waits until `etcdr open` prints its endpoint, and returns that endpoint.
-pub(crate) fn wait_for_endpoint(open: &mut Running) -> String {
+pub(crate) fn wait_for_endpoint(open: &mut BackgroundProcess) -> String {
     let parse_endpoint =
         |log: String| Some(log.split_once("ENDPOINTS=")?.1.split_once('\n')?.0.to_owned());
-    until("an answer", || parse_endpoint(open.log()).is_some() || !open.alive(), String::new);
+    wait_until(
+        "an answer",
+        || parse_endpoint(open.log()).is_some() || !open.is_running(),
+        String::new,
+    );
     parse_endpoint(open.log()).unwrap_or_else(|| panic!("{}", open.log()))
 }
 
 #[test]
 fn open_serves_a_recovery_point_until_interrupted() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let etcd_bin_dir = &versions::newest().dir;
-    backup.set("ETCD_BIN_DIR", &etcd_bin_dir.display().to_string());
-    let (mut cluster, mut agents) = archiving(&mut backup, |_| ());
+    backup.set_env("ETCD_BIN_DIR", &etcd_bin_dir.display().to_string());
+    let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
 
-    let lease = lease(&cluster);
+    let lease = grant_lease(&cluster);
     cluster.ctl(&["put", "/a", "then", &lease]);
     let lease = lease.trim_start_matches("--lease=");
     let recovery_point = format!("@r{}", cluster.revision());
     cluster.ctl(&["put", "/a", "later"]);
     cluster.ctl(&["put", "/registry/namespaces/default", "{}"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     workload::enable_auth(&mut cluster);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     backup.save();
 
     let sandbox = backup.path("s");
@@ -51,8 +55,11 @@ fn open_serves_a_recovery_point_until_interrupted() {
         let ctl = |args: &[&str]| {
             run(&etcd_bin_dir.join("etcdctl"), &[args, &["--endpoints", &endpoint]].concat())
         };
-        assert_eq!(ctl(&["get", "/a", "--print-value-only"]).ok().stdout_text().trim(), value);
-        let lease_status = ctl(&["lease", "timetolive", lease, "-w", "json"]).ok().json();
+        assert_eq!(
+            ctl(&["get", "/a", "--print-value-only"]).assert_ok().stdout_text().trim(),
+            value
+        );
+        let lease_status = ctl(&["lease", "timetolive", lease, "-w", "json"]).assert_ok().json();
         assert!(lease_status["ttl"].as_i64().unwrap() > 300 * 86_400, "{lease_status}");
 
         open.signal("INT");
@@ -64,12 +71,12 @@ fn open_serves_a_recovery_point_until_interrupted() {
     let open_with_api_server = |name, program| {
         backup.run(&["open", name, "--sandbox", &sandbox, "--kube-apiserver", program])
     };
-    open_with_api_server("latest", "/no/such/program").ends_with(2);
+    open_with_api_server("latest", "/no/such/program").assert_code(2);
     open_with_api_server("latest", "/bin/false")
-        .ends_with(1)
-        .saying(wording("open.api-server-exited"));
+        .assert_code(1)
+        .assert_stderr(wording("open.api-server-exited"));
     open_with_api_server(&recovery_point, "/bin/false")
-        .ends_with(1)
-        .saying(wording("open.no-namespace"));
+        .assert_code(1)
+        .assert_stderr(wording("open.no-namespace"));
     assert_eq!(std::fs::read_dir(&sandbox).unwrap().count(), 0);
 }

@@ -5,34 +5,34 @@ mod workflows;
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::{Backup, etcdr};
-use etcdr_tests::process::{Said, command, finish, run};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary};
+use etcdr_tests::process::{CommandOutput, command, run, run_to_exit};
 use etcdr_tests::{skip, versions};
 use serde_json::Value;
 
-use crate::in_namespace;
+use crate::run_in_namespace;
 
 fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(name)
 }
 
 /// Runs `scripts/needed-libc`, which prints the glibc version that a binary requires.
-fn needed_libc(program: &Path) -> Said {
+fn needed_libc(program: &Path) -> CommandOutput {
     run(&script_path("needed-libc"), &[&program.display().to_string()])
 }
 
 /// Builds the packages with fast compression, and returns the directory that contains them.
-fn build_packages(backup: &Backup, signed: bool) -> PathBuf {
+fn build_packages(backup: &BackupFixture, signed: bool) -> PathBuf {
     let dist_dir = backup.dir().join("dist");
     let mut dist = command(script_path("dist"));
-    dist.arg(etcdr()).arg(&dist_dir).env("ETCDR_DIST_PACKER", "gzip 1");
+    dist.arg(etcdr_binary()).arg(&dist_dir).env("ETCDR_DIST_PACKER", "gzip 1");
     dist.env("ETCD_BIN_DIR", &versions::newest().dir);
     // The binary under test was built for this host's glibc.
-    dist.env("ETCDR_DIST_GLIBC", needed_libc(etcdr()).ok().stdout_text().trim());
+    dist.env("ETCDR_DIST_GLIBC", needed_libc(etcdr_binary()).assert_ok().stdout_text().trim());
     if signed {
         dist.env("ETCDR_DIST_KEY", backup.path("keys/signing.key"));
     }
-    finish(&mut dist, &[]).ok();
+    run_to_exit(&mut dist, &[]).assert_ok();
     dist_dir
 }
 
@@ -47,12 +47,12 @@ fn find_package(dist_dir: &Path, suffix: &str) -> String {
 }
 
 #[track_caller]
-fn run_tool(program: &str, args: &[&str]) -> Said {
-    run(Path::new(program), args).ok()
+fn run_tool(program: &str, args: &[&str]) -> CommandOutput {
+    run(Path::new(program), args).assert_ok()
 }
 
 /// Extracts a tarball into the new directory `name`, and returns that directory.
-fn unpack(backup: &Backup, name: &str, archive: &str) -> PathBuf {
+fn unpack(backup: &BackupFixture, name: &str, archive: &str) -> PathBuf {
     let dir = backup.dir().join(name);
     std::fs::create_dir(&dir).unwrap();
     run_tool("tar", &["-xf", archive, "-C", &dir.display().to_string()]);
@@ -61,14 +61,14 @@ fn unpack(backup: &Backup, name: &str, archive: &str) -> PathBuf {
 
 #[track_caller]
 fn assert_same_version(program: &Path) {
-    let version = |program: &Path| run(program, &["--version"]).ok().stdout_text();
-    assert_eq!(version(program), version(etcdr()));
+    let version = |program: &Path| run(program, &["--version"]).assert_ok().stdout_text();
+    assert_eq!(version(program), version(etcdr_binary()));
 }
 
 #[test]
 #[ignore = "extended: packaging"]
 fn published_packages_are_complete_and_run() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let signed = skip::has_optional_tool("minisign");
     let dist_dir = build_packages(&backup, signed);
 
@@ -80,7 +80,8 @@ fn published_packages_are_complete_and_run() {
     }
 
     let mut sums = command("sha256sum");
-    let checked = finish(sums.args(["-c", "SHA256SUMS"]).current_dir(&dist_dir), &[]).ok();
+    let checked =
+        run_to_exit(sums.args(["-c", "SHA256SUMS"]).current_dir(&dist_dir), &[]).assert_ok();
     let packages = dist_dir.read_dir().unwrap().count() - 1;
     assert_eq!(checked.stdout_text().lines().count(), packages, "{checked:?}");
     assert_same_version(Path::new(&find_package(
@@ -120,7 +121,7 @@ fn published_packages_are_complete_and_run() {
 
 /// Installs the package in a Debian chroot. If glibc is too old there, the installation must fail
 /// on that dependency. Otherwise the installed binary must run.
-fn check_in_debian(backup: &Backup, debian: &str, package: &str) {
+fn check_in_debian(backup: &BackupFixture, debian: &str, package: &str) {
     let system = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.cache/debian");
     let system = system.join(debian).with_extension("tar");
     if !system.is_file() {
@@ -137,15 +138,15 @@ fn check_in_debian(backup: &Backup, debian: &str, package: &str) {
     );
     let mut shell = command("sh");
     shell.args(["-ec", &install, "sh"]).arg(&system).arg(package).current_dir(backup.dir());
-    let output = finish(&mut shell, &[]);
+    let output = run_to_exit(&mut shell, &[]);
 
     let installed_libc =
         output.stdout_text().lines().next().expect("the version of libc6").to_owned();
-    let required_libc = needed_libc(etcdr()).ok().stdout_text().trim().to_owned();
+    let required_libc = needed_libc(etcdr_binary()).assert_ok().stdout_text().trim().to_owned();
     if required_libc == "none" || major_minor(&required_libc) <= major_minor(&installed_libc) {
-        assert!(output.ok().stdout_text().contains("(etcdr)"), "{debian} has no user etcdr");
+        assert!(output.assert_ok().stdout_text().contains("(etcdr)"), "{debian} has no user etcdr");
     } else {
-        output.ends_with(1).saying(&format!("depends on libc6 (>= {required_libc})"));
+        output.assert_code(1).assert_stderr(&format!("depends on libc6 (>= {required_libc})"));
     }
 }
 
@@ -158,7 +159,7 @@ fn major_minor(version: &str) -> Vec<u32> {
 #[test]
 #[ignore = "extended: packaging"]
 fn binary_that_needs_a_newer_libc_is_not_packaged() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     // Each case has a name, a C program, compiler flags, and the expected result of `needed-libc`.
     let cases = [
         ("static", "int main(void) { return 0; }", "-static", Ok("none")),
@@ -178,30 +179,30 @@ fn binary_that_needs_a_newer_libc_is_not_packaged() {
     for (name, source, flags, expected) in cases {
         let compile = format!("echo '{source}' | cc -xc - {flags} -o {name}");
         let mut shell = command("sh");
-        finish(shell.args(["-ec", &compile]).current_dir(backup.dir()), &[]).ok();
+        run_to_exit(shell.args(["-ec", &compile]).current_dir(backup.dir()), &[]).assert_ok();
         let program = backup.dir().join(name);
 
         let output = needed_libc(&program);
         match expected {
-            Ok(version) => assert!(output.ok().stdout_text().starts_with(version), "{name}"),
-            Err(reason) => drop(output.ends_with(1).saying(reason)),
+            Ok(version) => assert!(output.assert_ok().stdout_text().starts_with(version), "{name}"),
+            Err(reason) => drop(output.assert_code(1).assert_stderr(reason)),
         }
     }
-    needed_libc(Path::new("/etc/passwd")).ends_with(1);
+    needed_libc(Path::new("/etc/passwd")).assert_code(1);
 
     let [too_new_binary, dist_dir] = ["2.25", "dist"].map(|name| backup.path(name));
     run(&script_path("dist"), &[&too_new_binary, &dist_dir])
-        .ends_with(1)
-        .saying("packages are made for 2.17");
+        .assert_code(1)
+        .assert_stderr("packages are made for 2.17");
     assert!(!Path::new(&dist_dir).exists(), "something was made");
 }
 
 /// Extracts a `.deb` or `.rpm` package with `extract_script`, and checks the installed files.
-fn check_installed(backup: &Backup, package: &str, extract_script: &str) {
+fn check_installed(backup: &BackupFixture, package: &str, extract_script: &str) {
     let root = tempfile::tempdir_in(backup.dir()).unwrap();
     let mut shell = command("sh");
     shell.args(["-ec", extract_script, "sh", package]).current_dir(root.path());
-    finish(&mut shell, &[]).ok();
+    run_to_exit(&mut shell, &[]).assert_ok();
     assert_same_version(&root.path().join("usr/bin/etcdr"));
 
     let unit = root.path().join("usr/lib/systemd/system/etcdr-agent.service");
@@ -210,12 +211,12 @@ fn check_installed(backup: &Backup, package: &str, extract_script: &str) {
 
     // The packaged configuration has no effect until the user edits it.
     let config = root.path().join("etc/etcdr/etcdr.yaml").display().to_string();
-    backup.run(&["snapshot", "list", "--config", &config]).ok();
+    backup.run(&["snapshot", "list", "--config", &config]).assert_ok();
 }
 
 /// Checks the digests of a container image from its index down to its layer, and runs `programs` in
 /// a chroot that contains only that layer.
-fn check_image(backup: &Backup, name: &str, package: &str, programs: &[&str]) {
+fn check_image(backup: &BackupFixture, name: &str, package: &str, programs: &[&str]) {
     let image = unpack(backup, name, package);
     let verified_blob = |descriptor: &Value| {
         let digest =
@@ -243,7 +244,10 @@ fn check_image(backup: &Backup, name: &str, package: &str, programs: &[&str]) {
     for program in programs {
         let version_arg = if *program == "etcdctl" { "version" } else { "--version" };
         let chroot_command = format!("chroot {root_name} /usr/local/bin/{program} {version_arg}");
-        let Some(output) = in_namespace(backup, &chroot_command) else { return };
-        assert!(output.ok().stdout_text().contains("ersion") || *program == "etcdr", "{program}");
+        let Some(output) = run_in_namespace(backup, &chroot_command) else { return };
+        assert!(
+            output.assert_ok().stdout_text().contains("ersion") || *program == "etcdr",
+            "{program}"
+        );
     }
 }

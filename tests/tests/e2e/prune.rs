@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::clock::next_second;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::until;
-use etcdr_tests::s3::{Rule, S3};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::{rounds, versions, workload};
 use hyper::{Method, StatusCode};
@@ -20,15 +20,15 @@ use crate::one_member_cluster;
 
 /// Saves `count` snapshots in different seconds, so that their order is unambiguous. Returns their
 /// IDs, newest first.
-fn save_snapshots(backup: &Backup, count: usize) -> Vec<String> {
+fn save_snapshots(backup: &BackupFixture, count: usize) -> Vec<String> {
     let cluster = Cluster::new(versions::newest(), 1, Path::new(&backup.path("live")));
     let args = ["snapshot", "save", "--endpoints", cluster.endpoint()];
     let mut ids = Vec::new();
     for n in 0..count {
         if n > 0 {
-            next_second();
+            wait_for_next_second();
         }
-        ids.insert(0, backup.run(&args).ok().stdout_text().trim().to_owned());
+        ids.insert(0, backup.run(&args).assert_ok().stdout_text().trim().to_owned());
     }
     ids
 }
@@ -51,32 +51,45 @@ fn retention_decisions(report: &Value) -> Vec<(String, String, Vec<String>)> {
 
 #[test]
 fn prune_applies_retention_rules_and_keeps_restorable_snapshots() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let mut ids = Vec::new();
     for seed in 0..4 {
         workload::write(&cluster, seed, 1);
         ids.insert(0, backup.save());
     }
-    let before = backup.objects();
+    let before = backup.object_keys();
 
-    backup.run(&["prune"]).ends_with(2).saying(wording("prune.no-policy")).saying("--keep-last");
+    backup
+        .run(&["prune"])
+        .assert_code(2)
+        .assert_stderr(wording("prune.no-policy"))
+        .assert_stderr("--keep-last");
     backup
         .run(&["prune", "--keep-daily", "1", "--time-zone", "Mars/Olympus"])
-        .ends_with(2)
-        .saying("Mars");
-    backup.run(&["prune", "--max-total-size", "0"]).ends_with(2);
+        .assert_code(2)
+        .assert_stderr("Mars");
+    backup.run(&["prune", "--max-total-size", "0"]).assert_code(2);
 
-    backup.run(&["snapshot", "hold", &ids[3]]).ends_with(2).saying("--reason");
-    let held =
-        backup.json(&["snapshot", "hold", &ids[3], "--reason", "ticket 42", "--expires", "30d"]);
+    backup.run(&["snapshot", "hold", &ids[3]]).assert_code(2).assert_stderr("--reason");
+    let held = backup.run_json(&[
+        "snapshot",
+        "hold",
+        &ids[3],
+        "--reason",
+        "ticket 42",
+        "--expires",
+        "30d",
+    ]);
     assert_eq!(held["hold"]["reason"], "ticket 42");
-    let list = backup.json(&["snapshot", "list"]);
+    let list = backup.run_json(&["snapshot", "list"]);
     assert!(list["snapshots"][3]["held"].as_str().unwrap().contains("ticket 42"), "{list}");
-    assert!(backup.run(&["snapshot", "show", &ids[3]]).ok().stdout_text().contains("ticket 42"));
+    assert!(
+        backup.run(&["snapshot", "show", &ids[3]]).assert_ok().stdout_text().contains("ticket 42")
+    );
 
-    let planned = backup.json(&["prune", "--keep-last", "2", "--dry-run"]);
+    let planned = backup.run_json(&["prune", "--keep-last", "2", "--dry-run"]);
     let actions: Vec<_> =
         retention_decisions(&planned).into_iter().map(|(id, action, _)| (id, action)).collect();
     let expected = ["keep", "keep", "delete", "keep"].map(str::to_owned);
@@ -85,132 +98,144 @@ fn prune_applies_retention_rules_and_keeps_restorable_snapshots() {
 
     let hold_key = format!("default/holds/{}.json", ids[3]);
     let objects =
-        || backup.objects().into_iter().filter(|key| *key != hold_key).collect::<Vec<_>>();
+        || backup.object_keys().into_iter().filter(|key| *key != hold_key).collect::<Vec<_>>();
     assert_eq!(objects(), before, "a dry run deletes nothing");
 
-    let table = backup.run(&["prune", "--keep-last", "2", "--dry-run"]).ok().stdout_text();
+    let table = backup.run(&["prune", "--keep-last", "2", "--dry-run"]).assert_ok().stdout_text();
     assert!(
         table.contains("ticket 42") && table.contains(&wording_with("prune.would-delete", &[&1])),
         "{table}"
     );
 
-    let pruned = backup.json(&["prune", "--keep-last", "2"]);
+    let pruned = backup.run_json(&["prune", "--keep-last", "2"]);
     assert_eq!(pruned["snapshots"][2]["outcome"], "deleted");
-    assert_eq!(backup.ids(), [&*ids[0], &ids[1], &ids[3]]);
-    assert_eq!(count_images(&backup.objects()), 4, "the image waits for the grace");
+    assert_eq!(backup.snapshot_ids(), [&*ids[0], &ids[1], &ids[3]]);
+    assert_eq!(count_images(&backup.object_keys()), 4, "the image waits for the grace");
     let audited = backup.run(&["audit", "-o", "json"]).json();
     assert_eq!(audited["counts"]["image.orphan"], Value::Null, "{audited}");
     assert_eq!(audited["totals"]["good"], 3);
 
-    backup.run(&["snapshot", "hold", &ids[3], "--release"]).ok();
-    let pruned = backup.json(&["prune", "--keep-last", "1", "--grace", "0"]);
+    backup.run(&["snapshot", "hold", &ids[3], "--release"]).assert_ok();
+    let pruned = backup.run_json(&["prune", "--keep-last", "1", "--grace", "0"]);
     assert_eq!((&pruned["totals"]["deleted"], &pruned["totals"]["kept"]), (&2.into(), &1.into()));
-    assert_eq!(backup.ids(), [&*ids[0]]);
+    assert_eq!(backup.snapshot_ids(), [&*ids[0]]);
 
-    let remaining = backup.objects();
+    let remaining = backup.object_keys();
     assert_eq!(count_images(&remaining), 1, "{remaining:?}");
     assert!(
         !remaining.iter().any(|key| key.contains("/deleted/") || key.contains("/holds/")),
         "{remaining:?}"
     );
 
-    let repeated = backup.json(&["prune", "--keep-last", "1", "--grace", "0"]);
+    let repeated = backup.run_json(&["prune", "--keep-last", "1", "--grace", "0"]);
     assert_eq!(
         (&repeated["totals"]["deleted"], &repeated["totals"]["swept"]),
         (&0.into(), &0.into())
     );
-    backup.run(&["verify", "latest", "--level", "semantic"]).ok();
+    backup.run(&["verify", "latest", "--level", "semantic"]).assert_ok();
 }
 
 #[test]
 fn delete_requires_confirmation_and_protects_needed_snapshots() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let ids = save_snapshots(&backup, 3);
-    backup.run(&["snapshot", "hold", &ids[2], "--reason", "evidence", "--by", "ops"]).ok();
+    backup.run(&["snapshot", "hold", &ids[2], "--reason", "evidence", "--by", "ops"]).assert_ok();
 
-    backup.run(&["snapshot", "delete", &ids[1]]).ends_with(2).saying("--yes").saying(&ids[1]);
-    let refused = backup.run(&["snapshot", "delete", "--yes", &ids[1], &ids[2]]).ends_with(1);
-    refused.saying(&wording_with("delete.held", &[&"ops", &"evidence"]));
+    backup
+        .run(&["snapshot", "delete", &ids[1]])
+        .assert_code(2)
+        .assert_stderr("--yes")
+        .assert_stderr(&ids[1]);
+    let refused = backup.run(&["snapshot", "delete", "--yes", &ids[1], &ids[2]]).assert_code(1);
+    refused.assert_stderr(&wording_with("delete.held", &[&"ops", &"evidence"]));
     backup
         .run(&["snapshot", "delete", "--yes", "latest"])
-        .ends_with(1)
-        .saying(wording("delete.needed-for-restore"));
-    assert_eq!(backup.ids(), ids, "nothing was deleted");
+        .assert_code(1)
+        .assert_stderr(wording("delete.needed-for-restore"));
+    assert_eq!(backup.snapshot_ids(), ids, "nothing was deleted");
 
-    let report = backup.json(&["snapshot", "delete", "--yes", &ids[1]]);
+    let report = backup.run_json(&["snapshot", "delete", "--yes", &ids[1]]);
     assert_eq!(
         (&report["left"], &report["snapshots"][0]["outcome"]),
         (&2.into(), &"deleted".into())
     );
-    assert_eq!(backup.ids(), [&*ids[0], &ids[2]]);
-    backup.run(&["snapshot", "delete", "--yes", &ids[1]]).ends_with(21);
+    assert_eq!(backup.snapshot_ids(), [&*ids[0], &ids[2]]);
+    backup.run(&["snapshot", "delete", "--yes", &ids[1]]).assert_code(21);
 
     // During the grace period, a deleted snapshot can be recovered by copying its manifest back.
     let name = format!("{}.json", ids[1]);
-    let deleted_manifest = backup.object(&format!("default/deleted/{name}"));
-    std::fs::copy(deleted_manifest, backup.object(&format!("default/manifests/{name}"))).unwrap();
-    backup.run(&["verify", &ids[1], "--level", "semantic"]).ok();
+    let deleted_manifest = backup.object_path(&format!("default/deleted/{name}"));
+    std::fs::copy(deleted_manifest, backup.object_path(&format!("default/manifests/{name}")))
+        .unwrap();
+    backup.run(&["verify", &ids[1], "--level", "semantic"]).assert_ok();
 
-    backup.run(&["snapshot", "delete", "--yes", "--force", "latest", &ids[2]]).ok();
-    assert_eq!(backup.ids(), [&*ids[1]]);
+    backup.run(&["snapshot", "delete", "--yes", "--force", "latest", &ids[2]]).assert_ok();
+    assert_eq!(backup.snapshot_ids(), [&*ids[1]]);
 }
 
 #[test]
 fn prune_keeps_the_newest_intact_snapshot_and_ignores_expired_holds() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let ids = save_snapshots(&backup, 3);
-    let image = backup.json(&["snapshot", "show", "latest"])["manifest"]["image"]["key"].clone();
-    let image = backup.object(image.as_str().unwrap());
+    let image =
+        backup.run_json(&["snapshot", "show", "latest"])["manifest"]["image"]["key"].clone();
+    let image = backup.object_path(image.as_str().unwrap());
     let mut bytes = std::fs::read(&image).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&image, &bytes).unwrap();
 
-    backup.run(&["audit"]).ends_with(20);
-    backup.run(&["snapshot", "hold", &ids[2], "--reason", "until soon", "--expires", "1ms"]).ok();
+    backup.run(&["audit"]).assert_code(20);
+    backup
+        .run(&["snapshot", "hold", &ids[2], "--reason", "until soon", "--expires", "1ms"])
+        .assert_ok();
 
-    let report = backup.json(&["prune", "--keep-last", "1"]);
+    let report = backup.run_json(&["prune", "--keep-last", "1"]);
     let decisions: Vec<_> = retention_decisions(&report);
     let rules: Vec<Vec<&str>> =
         decisions.iter().map(|(_, _, rules)| rules.iter().map(String::as_str).collect()).collect();
     let expected =
         [vec!["last"], vec!["newest_verified", "last"], vec!["unneeded", "hold_expired"]];
     assert_eq!(rules, expected, "{report}");
-    assert_eq!(backup.ids(), [&*ids[0], &ids[1]]);
-    backup.run(&["verify", &ids[1], "--level", "content"]).ok();
+    assert_eq!(backup.snapshot_ids(), [&*ids[0], &ids[1]]);
+    backup.run(&["verify", &ids[1], "--level", "content"]).assert_ok();
 
     // While a manifest is unreadable, no data is treated as an orphan, and prune reports that.
-    std::fs::write(backup.object(&format!("default/manifests/{}.json", ids[0])), b"{").unwrap();
-    let output = backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).ends_with(3);
-    output.saying(wording("prune.unreadable-manifest"));
-    assert_eq!(count_images(&backup.objects()), 3);
+    std::fs::write(backup.object_path(&format!("default/manifests/{}.json", ids[0])), b"{")
+        .unwrap();
+    let output = backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).assert_code(3);
+    output.assert_stderr(wording("prune.unreadable-manifest"));
+    assert_eq!(count_images(&backup.object_keys()), 3);
 
     backup
         .run(&["snapshot", "delete", "--yes", &ids[0]])
-        .ends_with(1)
-        .saying(wording("delete.unusable-manifest"));
-    backup.run(&["snapshot", "delete", "--yes", "--force", &ids[0]]).ok();
-    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).ok();
-    assert_eq!((backup.ids(), count_images(&backup.objects())), (vec![ids[1].clone()], 1));
+        .assert_code(1)
+        .assert_stderr(wording("delete.unusable-manifest"));
+    backup.run(&["snapshot", "delete", "--yes", "--force", &ids[0]]).assert_ok();
+    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).assert_ok();
+    assert_eq!(
+        (backup.snapshot_ids(), count_images(&backup.object_keys())),
+        (vec![ids[1].clone()], 1)
+    );
 }
 
 /// A bucket with object lock is versioned, so deleted objects are billed until their lock expires.
 /// S3 returns the version ID `null` for an unversioned bucket.
 #[test]
 fn versioned_bucket_stores_snapshot_data_only_once() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     for (version, staged) in [("", 0), ("null", 0), ("3HL4kqtJvjVBH40Nrjfkd", 1)] {
-        *s3.quirks.version.lock().unwrap() = version;
-        let before = s3.objects();
+        *s3.quirks.version_id.lock().unwrap() = version;
+        let before = s3.object_keys();
         let ids = save_snapshots(&backup, 1);
 
         let new_keys: Vec<_> =
-            s3.objects().into_iter().filter(|key| !before.contains(key)).collect();
+            s3.object_keys().into_iter().filter(|key| !before.contains(key)).collect();
         assert_eq!(count_images(&new_keys), 1, "{version}: {new_keys:?}");
         let parts = new_keys.iter().filter(|key| key.ends_with(".part")).count();
         assert_eq!(parts, staged, "{version}: {new_keys:?}");
-        backup.run(&["verify", &ids[0], "--level", "content"]).ok();
+        backup.run(&["verify", &ids[0], "--level", "content"]).assert_ok();
     }
 }
 
@@ -219,57 +244,62 @@ fn versioned_bucket_stores_snapshot_data_only_once() {
 fn agent_without_delete_permission_saves_and_another_role_prunes() {
     let deletes_blocked = Arc::new(AtomicBool::new(true));
     let is_blocked = Arc::clone(&deletes_blocked);
-    let rule: Rule = Arc::new(move |method: &Method, path: &str| {
+    let rule: RequestFilter = Arc::new(move |method: &Method, path: &str| {
         let is_bulk_delete = *method == Method::POST && path.trim_end_matches('/') == "/backups";
         let is_delete = *method == Method::DELETE || is_bulk_delete;
         (is_delete && is_blocked.load(Ordering::SeqCst)).then_some(StatusCode::FORBIDDEN)
     });
-    let s3 = S3::start_with(rule, None);
+    let s3 = S3Server::start_with(rule, None);
 
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let ids = save_snapshots(&backup, 3);
-    let count_parts = |s3: &S3| s3.objects().iter().filter(|key| key.ends_with(".part")).count();
-    let counts = (count_parts(&s3), count_images(&s3.objects()));
+    let count_parts =
+        |s3: &S3Server| s3.object_keys().iter().filter(|key| key.ends_with(".part")).count();
+    let counts = (count_parts(&s3), count_images(&s3.object_keys()));
     assert_eq!(counts, (3, 3), "without the right to delete, each image keeps its first key");
 
     // With the agent's credentials, nothing is deleted, and the command does not report success.
     let output =
-        backup.run(&["prune", "--keep-last", "1", "--grace", "0", "-o", "json"]).ends_with(3);
+        backup.run(&["prune", "--keep-last", "1", "--grace", "0", "-o", "json"]).assert_code(3);
     let report = output.clone().json();
-    output.with_notice("prune.deletion_denied");
+    output.assert_notice("prune.deletion_denied");
     assert_eq!(report["totals"]["deleted"], 0);
     assert_eq!(report["snapshots"][1]["outcome"], "withheld");
-    assert_eq!(backup.ids(), ids);
+    assert_eq!(backup.snapshot_ids(), ids);
 
     let delete = ["snapshot", "delete", "--yes", &ids[2], "-o", "json"];
-    backup.run(&delete).ends_with(3).with_notice("delete.kept").saying(wording("delete.locked"));
+    backup
+        .run(&delete)
+        .assert_code(3)
+        .assert_notice("delete.kept")
+        .assert_stderr(wording("delete.locked"));
     for id in &ids {
-        backup.run(&["verify", id, "--level", "content"]).ok();
+        backup.run(&["verify", id, "--level", "content"]).assert_ok();
     }
 
     // With credentials that allow deletes, the prune succeeds.
     deletes_blocked.store(false, Ordering::SeqCst);
-    let report = backup.json(&["prune", "--keep-last", "1", "--grace", "0"]);
+    let report = backup.run_json(&["prune", "--keep-last", "1", "--grace", "0"]);
     assert_eq!(
         (&report["totals"]["deleted"], &report["totals"]["withheld"]),
         (&2.into(), &0.into())
     );
-    assert_eq!((backup.ids(), count_parts(&s3)), (vec![ids[0].clone()], 1));
-    let remaining = s3.objects();
+    assert_eq!((backup.snapshot_ids(), count_parts(&s3)), (vec![ids[0].clone()], 1));
+    let remaining = s3.object_keys();
     assert_eq!(count_images(&remaining), 1, "{remaining:?}");
-    backup.run(&["verify", "latest", "--level", "semantic"]).ok();
+    backup.run(&["verify", "latest", "--level", "semantic"]).assert_ok();
 }
 
 /// Asserts that `verify` and `audit` report a broken manifest chain if and only if `broken` is
 /// set. Returns the audit's inventory.
 #[track_caller]
-fn assert_chain(backup: &Backup, id: &str, broken: bool) -> Value {
+fn assert_chain(backup: &BackupFixture, id: &str, broken: bool) -> Value {
     // A broken chain is only a warning, because the snapshot itself is intact.
     let code = if broken { 3 } else { 0 };
-    let output = backup.run(&["verify", id, "--level", "object"]).ends_with(code);
+    let output = backup.run(&["verify", id, "--level", "object"]).assert_code(code);
     assert_eq!(output.stderr.contains("manifest.chain.broken"), broken, "{}", output.stderr);
 
-    let output = backup.run(&["audit", "--no-report", "-o", "json"]).ends_with(code);
+    let output = backup.run(&["audit", "--no-report", "-o", "json"]).assert_code(code);
     let report = output.json();
     let count = &report["counts"]["manifest.chain.broken"];
     assert_eq!(*count, if broken { json!(1) } else { Value::Null }, "{report}");
@@ -283,18 +313,18 @@ fn deletion_log_pages(keys: &[String]) -> Vec<&String> {
 #[test]
 #[ignore = "extended: slow"]
 fn pruning_keeps_the_manifest_chain_intact_but_manual_deletion_breaks_it() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let ids = save_snapshots(&backup, 6);
-    backup.run(&["snapshot", "hold", &ids[5], "--reason", "ticket 42"]).ok();
-    backup.run(&["snapshot", "delete", "--yes", &ids[3]]).ok();
-    backup.run(&["prune", "--keep-last", "2"]).ok();
-    assert_eq!(backup.ids(), [&*ids[0], &ids[1], &ids[5]]);
-    let keys = backup.objects();
+    backup.run(&["snapshot", "hold", &ids[5], "--reason", "ticket 42"]).assert_ok();
+    backup.run(&["snapshot", "delete", "--yes", &ids[3]]).assert_ok();
+    backup.run(&["prune", "--keep-last", "2"]).assert_ok();
+    assert_eq!(backup.snapshot_ids(), [&*ids[0], &ids[1], &ids[5]]);
+    let keys = backup.object_keys();
     assert_eq!(deletion_log_pages(&keys).len(), 2, "{keys:?}");
 
     // Log pages written in the same second have no defined order.
     let read_page = |key: &&String| -> Value {
-        serde_json::from_slice(&std::fs::read(backup.object(key)).unwrap()).unwrap()
+        serde_json::from_slice(&std::fs::read(backup.object_path(key)).unwrap()).unwrap()
     };
     let pages: Vec<_> = deletion_log_pages(&keys).iter().map(read_page).collect();
     let page = pages
@@ -304,17 +334,21 @@ fn pruning_keeps_the_manifest_chain_intact_but_manual_deletion_breaks_it() {
     assert_eq!(page["snapshots"][0]["reason"], wording("delete.requested"), "{page}");
     assert_eq!(assert_chain(&backup, &ids[1], false)["pruned"], 3);
     assert!(
-        backup.run(&["audit"]).ok().stdout_text().contains(&wording_with("audit.deleted", &[&3]))
+        backup
+            .run(&["audit"])
+            .assert_ok()
+            .stdout_text()
+            .contains(&wording_with("audit.deleted", &[&3]))
     );
 
     // The chain stays intact after the grace period, when only the log entries remain.
-    backup.run(&["prune", "--keep-last", "2", "--grace", "0"]).ok();
-    assert!(!backup.objects().iter().any(|key| key.contains("/deleted/")));
+    backup.run(&["prune", "--keep-last", "2", "--grace", "0"]).assert_ok();
+    assert!(!backup.object_keys().iter().any(|key| key.contains("/deleted/")));
     assert_chain(&backup, &ids[1], false);
 
     // Removing a manifest manually breaks the chain. A log entry with the wrong checksum does not
     // repair it.
-    let manifest_path = |id: &str| backup.object(&format!("default/manifests/{id}.json"));
+    let manifest_path = |id: &str| backup.object_path(&format!("default/manifests/{id}.json"));
     let read_manifest = |id: &str| -> Value {
         serde_json::from_slice(&std::fs::read(manifest_path(id)).unwrap()).unwrap()
     };
@@ -332,7 +366,7 @@ fn pruning_keeps_the_manifest_chain_intact_but_manual_deletion_breaks_it() {
             "noted_at": "2026-11-22T07:00:00Z",
             "reason": "forged",
         }]);
-        let key = backup.object("default/pruned/20261122T070000Z-00000007.json");
+        let key = backup.object_path("default/pruned/20261122T070000Z-00000007.json");
         std::fs::write(key, serde_json::to_vec(&forged).unwrap()).unwrap();
     };
     forge_log_entry(&newest["image"]["plain_sha256"]);
@@ -341,9 +375,9 @@ fn pruning_keeps_the_manifest_chain_intact_but_manual_deletion_breaks_it() {
     assert_chain(&backup, &ids[0], false);
 
     // Log pages that no remaining snapshot needs are deleted.
-    backup.run(&["snapshot", "hold", &ids[5], "--release"]).ok();
-    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).ok();
-    let keys = backup.objects();
+    backup.run(&["snapshot", "hold", &ids[5], "--release"]).assert_ok();
+    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).assert_ok();
+    let keys = backup.object_keys();
     assert_eq!(deletion_log_pages(&keys).len(), 1, "{keys:?}");
     assert_chain(&backup, &ids[0], false);
 }
@@ -353,34 +387,34 @@ fn pruning_keeps_the_manifest_chain_intact_but_manual_deletion_breaks_it() {
 fn prune_killed_after_logging_its_deletions_does_no_harm() {
     let deletes_blocked = Arc::new(AtomicBool::new(false));
     let is_blocked = Arc::clone(&deletes_blocked);
-    let rule: Rule = Arc::new(move |method: &Method, path: &str| {
+    let rule: RequestFilter = Arc::new(move |method: &Method, path: &str| {
         let is_bulk_delete = *method == Method::POST && path.trim_end_matches('/') == "/backups";
         let is_delete = *method == Method::DELETE || is_bulk_delete;
         (is_delete && is_blocked.load(Ordering::SeqCst)).then_some(StatusCode::SERVICE_UNAVAILABLE)
     });
-    let s3 = S3::start_with(rule, None);
+    let s3 = S3Server::start_with(rule, None);
 
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let ids = save_snapshots(&backup, 4);
-    backup.run(&["snapshot", "hold", &ids[3], "--reason", "ticket 42"]).ok();
+    backup.run(&["snapshot", "hold", &ids[3], "--reason", "ticket 42"]).assert_ok();
 
     deletes_blocked.store(true, Ordering::SeqCst);
     let mut prune = backup.spawn(&["prune", "--keep-last", "1", "--grace", "0"]);
-    until(
+    wait_until(
         "it is noted",
-        || deletion_log_pages(&s3.objects()).len() == 1,
-        || format!("{:?}", s3.objects()),
+        || deletion_log_pages(&s3.object_keys()).len() == 1,
+        || format!("{:?}", s3.object_keys()),
     );
-    assert!(prune.alive(), "{}", prune.log());
+    assert!(prune.is_running(), "{}", prune.log());
     prune.kill();
     deletes_blocked.store(false, Ordering::SeqCst);
 
-    assert_eq!(backup.ids(), ids, "nothing was deleted");
+    assert_eq!(backup.snapshot_ids(), ids, "nothing was deleted");
     assert_eq!(assert_chain(&backup, &ids[0], false)["pruned"], 0);
 
-    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).ok();
-    assert_eq!(backup.ids(), [&*ids[0], &ids[3]]);
-    assert_eq!(deletion_log_pages(&s3.objects()).len(), 1, "{:?}", s3.objects());
+    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).assert_ok();
+    assert_eq!(backup.snapshot_ids(), [&*ids[0], &ids[3]]);
+    assert_eq!(deletion_log_pages(&s3.object_keys()).len(), 1, "{:?}", s3.object_keys());
     assert_eq!(assert_chain(&backup, &ids[0], false)["pruned"], 2);
 }
 
@@ -388,30 +422,30 @@ fn prune_killed_after_logging_its_deletions_does_no_harm() {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn hold_during_a_prune_either_keeps_the_snapshot_or_fails() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let _cluster = one_member_cluster(&mut backup);
     backup.save();
     for round in 0..rounds(12) {
-        let old_id = backup.ids()[0].clone();
-        next_second();
+        let old_id = backup.snapshot_ids()[0].clone();
+        wait_for_next_second();
         backup.save();
 
         let hold = || {
             std::thread::sleep(Duration::from_millis(round as u64 * 13 % 80));
             backup.run(&["snapshot", "hold", &old_id, "--reason", "keep", "--by", "anna"])
         };
-        let prune = || drop(backup.run(&["prune", "--keep-last", "1"]).ok());
+        let prune = || drop(backup.run(&["prune", "--keep-last", "1"]).assert_ok());
         let output = std::thread::scope(|scope| {
             scope.spawn(prune);
             scope.spawn(hold).join().unwrap()
         });
 
-        let was_kept = backup.ids().contains(&old_id);
+        let was_kept = backup.snapshot_ids().contains(&old_id);
         assert!(was_kept || output.code != 0, "round {round}: {output:?}");
         if was_kept {
-            backup.run(&["verify", &old_id]).ok();
+            backup.run(&["verify", &old_id]).assert_ok();
             drop(backup.run(&["snapshot", "hold", &old_id, "--release"]));
-            backup.run(&["prune", "--keep-last", "1"]).ok();
+            backup.run(&["prune", "--keep-last", "1"]).assert_ok();
         }
     }
 }
@@ -420,14 +454,18 @@ fn hold_during_a_prune_either_keeps_the_snapshot_or_fails() {
 /// conditional writes.
 #[test]
 fn concurrent_holds_do_not_overwrite_each_other() {
-    let s3 = S3::start();
-    for mut backup in [Backup::new(), Backup::at(&s3.url(), &s3.env(&s3.address))] {
+    let s3 = S3Server::start();
+    for mut backup in
+        [BackupFixture::new(), BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address))]
+    {
         let _cluster = one_member_cluster(&mut backup);
         let id = backup.save();
 
         let hold = |user: usize, extra_args: &[&str]| {
             let user = format!("person{user}");
-            backup.run(&[&["snapshot", "hold", &id, "--by", &user], extra_args].concat()).ok();
+            backup
+                .run(&[&["snapshot", "hold", &id, "--by", &user], extra_args].concat())
+                .assert_ok();
         };
         let add_hold = |user| hold(user, &["--reason", "mine"]);
         std::thread::scope(|scope| {
@@ -440,7 +478,7 @@ fn concurrent_holds_do_not_overwrite_each_other() {
             (8..12).for_each(|user| drop(scope.spawn(move || add_hold(user))));
         });
 
-        let report = backup.json(&["snapshot", "show", &id]).to_string();
+        let report = backup.run_json(&["snapshot", "show", &id]).to_string();
         let holders: Vec<_> =
             (0..12).filter(|user| report.contains(&format!("person{user}:"))).collect();
         assert_eq!(holders, (4..12).collect::<Vec<_>>(), "{}: {report}", backup.repository);
@@ -451,17 +489,19 @@ fn concurrent_holds_do_not_overwrite_each_other() {
 /// audit with the public key accepts the gaps.
 #[test]
 fn audit_of_signed_copies_accepts_snapshots_deleted_before_the_copy() {
-    let mut backup = Backup::new();
-    backup.set("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
-    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+    let mut backup = BackupFixture::new();
+    backup.set_env("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
+    backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
     let ids = save_snapshots(&backup, 4);
-    backup.run(&["snapshot", "delete", &ids[1], "--yes"]).ok();
+    backup.run(&["snapshot", "delete", &ids[1], "--yes"]).assert_ok();
 
     let replica_url = format!("file://{}", backup.path("second"));
-    backup.run(&["init", "--repository", &replica_url, "--recipient", &backup.recipient()]).ok();
-    backup.run(&["copy", "--all", "--to", &replica_url]).ok();
+    backup
+        .run(&["init", "--repository", &replica_url, "--recipient", &backup.recipient()])
+        .assert_ok();
+    backup.run(&["copy", "--all", "--to", &replica_url]).assert_ok();
 
     let audit = ["audit", "--level", "object", "--no-report", "--repository", &replica_url];
-    let report = backup.json(&audit);
+    let report = backup.run_json(&audit);
     assert_eq!(report["counts"], json!({}), "{report:#}");
 }

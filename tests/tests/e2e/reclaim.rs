@@ -7,7 +7,7 @@ use etcdr_operations::Error;
 use etcdr_operations::reclaim::{Failure, Outcome, Request, reclaim};
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::{Diagnose as _, Revision};
-use etcdr_tests::etcd::{Cluster, Extra};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::wording::wording_with;
@@ -32,8 +32,8 @@ impl SmallCluster {
         server_args.push("--backend-batch-limit=1".to_owned());
         server_args.extend(flags.iter().map(|flag| (*flag).to_owned()));
 
-        let extra = Extra { server_args, ..Extra::default() };
-        let cluster = Cluster::new_with(version, members, dir.path(), extra);
+        let extra = ClusterSettings { server_args, ..ClusterSettings::default() };
+        let cluster = Cluster::with_settings(version, members, dir.path(), extra);
         Self { cluster, runtime: Runtime::new().unwrap(), _dir: dir }
     }
 
@@ -44,7 +44,7 @@ impl SmallCluster {
 
     /// Writes until etcd raises the NOSPACE alarm. `key_for` maps the current revision to the next
     /// key.
-    pub(crate) fn fill(&self, key_for: impl Fn(i64) -> String) {
+    pub(crate) fn fill_quota(&self, key_for: impl Fn(i64) -> String) {
         let client = self.client(0);
         let mut revision = self.cluster.revision();
         for _ in 0..1000 {
@@ -90,7 +90,7 @@ impl SmallCluster {
 test_each_version!(every_member_shrinks_and_writes_are_accepted_again);
 fn every_member_shrinks_and_writes_are_accepted_again(version: &EtcdVersion) {
     let small = SmallCluster::new(version, 3, &[]);
-    small.fill(|_| "/hot".to_owned());
+    small.fill_quota(|_| "/hot".to_owned());
     let archived = small.cluster.revision() - 3;
     let leader = (0..3).find(|member| small.status(*member).unwrap().is_leader()).unwrap();
 
@@ -121,7 +121,7 @@ fn defragmentation_waits_for_a_compaction_that_is_still_running() {
     let version = newest();
     let prefix = if version.number < (3, 6, 0) { "experimental-" } else { "" };
     let small = SmallCluster::new(version, 3, &[&format!("--{prefix}compaction-batch-limit=1")]);
-    small.fill(|_| "/hot".to_owned());
+    small.fill_quota(|_| "/hot".to_owned());
     // Each member now removes one revision every 10 ms, as after an interrupted run.
     small.cluster.ctl(&["compact", &small.cluster.revision().to_string()]);
 
@@ -139,7 +139,7 @@ fn alarm_stays_while_the_change_archive_or_live_data_needs_the_space() {
     // Defragmentation alone frees some pages, so the quota is refilled until none are left.
     let fill_completely = |key: &dyn Fn(i64) -> String, archived| {
         let mut outcomes = (0..10).map(|_| {
-            small.fill(key);
+            small.fill_quota(key);
             small.reclaim(archived).0
         });
         outcomes.find(|outcome| !matches!(outcome, Ok(Outcome::Reclaimed))).unwrap()
@@ -165,7 +165,7 @@ fn alarm_stays_while_the_change_archive_or_live_data_needs_the_space() {
 #[ignore = "extended: three members"]
 fn nothing_is_changed_while_a_member_is_unreachable() {
     let mut small = SmallCluster::new(newest(), 3, &[]);
-    small.fill(|_| "/hot".to_owned());
+    small.fill_quota(|_| "/hot".to_owned());
     let follower = (1..3).find(|member| !small.status(*member).unwrap().is_leader()).unwrap();
     small.cluster.kill_member(follower);
 
@@ -183,7 +183,7 @@ fn nothing_is_changed_while_a_member_is_unreachable() {
 #[test]
 fn corrupt_alarm_is_never_disarmed() {
     let small = SmallCluster::new(newest(), 1, &[]);
-    small.fill(|_| "/hot".to_owned());
+    small.fill_quota(|_| "/hot".to_owned());
     raise_corrupt_alarm(small.cluster.endpoint(), small.status(0).unwrap().member_id.0);
 
     let (outcome, steps) = small.reclaim(None);

@@ -5,28 +5,28 @@ mod keys;
 
 use std::fs;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::until;
-use etcdr_tests::process::{Said, finish, run};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::process::{CommandOutput, run, run_to_exit};
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
 use crate::external_snapshots::gzip;
-use crate::stream::{archived, archiving};
+use crate::stream::{start_archiving, wait_for_archive};
 
 /// The etcd key whose value is the revision at which it was written.
 const KEY: &str = "/revision";
 
 /// Configures a secondary repository `second`, with the same recipient as the primary one.
-pub(crate) fn add_secondary_repository(backup: &mut Backup) {
+pub(crate) fn add_secondary_repository(backup: &mut BackupFixture) {
     let config = json!({
         "repository": {"url": backup.repository},
         "repositories": [{"name": "second", "url": format!("file://{}", backup.path("second"))}],
     });
     fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
-    backup.unset("ETCDR_REPOSITORY");
-    backup.run(&["init", "--repository", "second", "--recipient", &backup.recipient()]).ok();
+    backup.unset_env("ETCDR_REPOSITORY");
+    backup.run(&["init", "--repository", "second", "--recipient", &backup.recipient()]).assert_ok();
 }
 
 /// Writes a new revision whose value is its own number, and returns that number.
@@ -56,7 +56,7 @@ impl SourceKind {
 
 /// A fixture with one source of each kind, each at a different revision.
 struct Sources {
-    backup: Backup,
+    backup: BackupFixture,
     cluster: Cluster,
     /// The kind, the command-line name or path, and the revision of each source.
     entries: Vec<(SourceKind, String, i64)>,
@@ -64,9 +64,9 @@ struct Sources {
 
 impl Sources {
     fn new() -> Self {
-        let mut backup = Backup::new();
-        backup.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
-        let (cluster, mut agents) = archiving(&mut backup, |_| ());
+        let mut backup = BackupFixture::new();
+        backup.set_env("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
+        let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
         add_secondary_repository(&mut backup);
 
         let revision = write_next_revision(&cluster);
@@ -75,11 +75,11 @@ impl Sources {
         let revision = write_next_revision(&cluster);
         entries.push((SourceKind::PointInTime, format!("@r{revision}"), revision));
         write_next_revision(&cluster);
-        archived(&cluster, &agents);
+        wait_for_archive(&cluster, &agents);
         agents[0].kill();
 
         let revision = write_next_revision(&cluster);
-        backup.json(&["snapshot", "save", "--repository", "second"]);
+        backup.run_json(&["snapshot", "save", "--repository", "second"]);
         entries.push((SourceKind::SecondRepository, "latest".to_owned(), revision));
 
         let save_file = |name: &str| {
@@ -103,10 +103,10 @@ impl Sources {
 
         let (path, revision) = save_file("member.db");
         let directory = backup.path("member");
-        backup.run(&["snapshot", "restore", &path, "--data-dir", &directory]).ok();
+        backup.run(&["snapshot", "restore", &path, "--data-dir", &directory]).assert_ok();
         entries.push((SourceKind::DataDirectory, directory, revision));
 
-        backup.unset("ETCDR_IDENTITY");
+        backup.unset_env("ETCDR_IDENTITY");
         Self { backup, cluster, entries }
     }
 
@@ -122,10 +122,10 @@ impl Sources {
     }
 
     /// Runs a command with the decryption key on a pipe, which can be read only once.
-    fn run(&self, command: &str, kind: SourceKind, source: &str) -> Said {
+    fn run(&self, command: &str, kind: SourceKind, source: &str) -> CommandOutput {
         let mut process = self.backup.command(&["--identity", "/dev/stdin", "--output", "json"]);
         process.args(self.arguments(command, kind, source));
-        finish(&mut process, &fs::read(self.backup.path("keys/identity.txt")).unwrap())
+        run_to_exit(&mut process, &fs::read(self.backup.path("keys/identity.txt")).unwrap())
     }
 
     /// Asserts that a command reads the correct revision from each kind of source that `accepts`
@@ -140,10 +140,10 @@ impl Sources {
         for (kind, source, expected) in &self.entries {
             let output = self.run(command, *kind, source);
             if accepts(*kind) {
-                let actual = revision(output.ok().json());
+                let actual = revision(output.assert_ok().json());
                 assert_eq!(actual, *expected, "{command} with {kind:?}");
             } else {
-                output.ends_with(2);
+                output.assert_code(2);
             }
         }
     }
@@ -175,7 +175,7 @@ fn commands_read_the_same_revision_from_each_kind_of_source() {
     sources.check(&format!("undelete SOURCE {KEY} --replace --yes"), any_kind, live_value);
 
     let exported = |_| {
-        let status = backup.json(&["snapshot", "status", "exported.db"]);
+        let status = backup.run_json(&["snapshot", "status", "exported.db"]);
         assert_eq!(status["digest"], "matches", "{status}");
         fs::remove_file(backup.path("exported.db")).unwrap();
         status["revision"].clone()
@@ -186,10 +186,10 @@ fn commands_read_the_same_revision_from_each_kind_of_source() {
     for (kind, source, revision) in &sources.entries {
         let output = sources.run("snapshot hold SOURCE --reason test", *kind, source);
         if kind.is_path() || *kind == SourceKind::ExternalFile {
-            output.ends_with(2);
+            output.assert_code(2);
             continue;
         }
-        let report = output.ok().json();
+        let report = output.assert_ok().json();
         assert_eq!(report["id"], *sources.entries[0].1, "{kind:?}");
         if *kind == SourceKind::PointInTime {
             assert_eq!(report["hold"]["stream"]["moments"]["last"], *revision);
@@ -213,22 +213,22 @@ fn drill_and_open_start_etcd_on_each_kind_of_source() {
         let endpoint = crate::open::wait_for_endpoint(&mut open);
 
         let get = ["get", KEY, "--print-value-only", "--endpoints", &endpoint];
-        let value = run(&versions::newest().tool("etcdctl"), &get).ok().stdout_text();
+        let value = run(&versions::newest().tool("etcdctl"), &get).assert_ok().stdout_text();
         assert_eq!(parse_number(&value), *revision, "{kind:?}");
         open.signal("INT");
-        until("etcdr open exits", || !open.alive(), String::new);
+        wait_until("etcdr open exits", || !open.is_running(), String::new);
     }
 }
 
 #[test]
 fn commands_that_need_a_stable_database_reject_a_running_member() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = crate::one_member_cluster(&mut backup);
     let directory = cluster.members[0].data_dir.display().to_string();
 
     let restore = backup.run(&["restore", "--file", &directory, "--data-dir", "restored"]);
     assert_ne!(restore.code, 0);
-    backup.run(&["verify", "--file", &directory]).ends_with(restore.code);
-    backup.run(&["snapshot", "get", &directory, KEY]).ends_with(restore.code);
-    backup.run(&["open", &directory]).ends_with(restore.code);
+    backup.run(&["verify", "--file", &directory]).assert_code(restore.code);
+    backup.run(&["snapshot", "get", &directory, KEY]).assert_code(restore.code);
+    backup.run(&["open", &directory]).assert_code(restore.code);
 }

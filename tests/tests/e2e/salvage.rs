@@ -10,13 +10,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use etcdr_restore_engine::bolt::Meta;
-use etcdr_tests::backup::{Backup, assert_valid};
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::process::{command, run_to_exit};
 use serde_json::Value;
 
-use crate::{hash_of, try_restore};
+use crate::{reported_hash_kv, try_restore};
 
 /// The path of the database, relative to a data directory.
 const DATABASE_PATH: &str = "member/snap/db";
@@ -26,9 +26,12 @@ const PAGE_BYTES: u64 = 4096;
 
 /// Returns flags with which etcd commits its database only when it has to, so that the database
 /// lags behind the WAL.
-fn lagging_database(extra_flags: &[&str]) -> Extra {
+fn lagging_database(extra_flags: &[&str]) -> ClusterSettings {
     let flags = ["--backend-batch-interval=1h"].iter().chain(extra_flags);
-    Extra { server_args: flags.map(ToString::to_string).collect(), ..Extra::default() }
+    ClusterSettings {
+        server_args: flags.map(ToString::to_string).collect(),
+        ..ClusterSettings::default()
+    }
 }
 
 /// Writes `count` keys under `/<prefix>/`. Each value starts with `<prefix>-<number>-end`.
@@ -41,7 +44,7 @@ fn put_keys(cluster: &Cluster, prefix: &str, count: usize) {
 
 /// Copies a data directory without filling in the preallocated part of its WAL.
 fn copy_dir(from: &Path, to: &str) -> PathBuf {
-    finish(command("cp").args(["-a", "--sparse=always"]).arg(from).arg(to), &[]).ok();
+    run_to_exit(command("cp").args(["-a", "--sparse=always"]).arg(from).arg(to), &[]).assert_ok();
     to.into()
 }
 
@@ -73,27 +76,27 @@ struct RestoreOutcome {
     code: i32,
     receipt: Value,
     /// The restored member, which has not been started.
-    member: MemberAt,
+    member: TestMember,
 }
 
 impl RestoreOutcome {
     /// Restores `source` into a new directory, and asserts that the restore succeeds.
     #[track_caller]
-    fn from_source(backup: &Backup, source: &[&str]) -> Self {
+    fn from_source(backup: &BackupFixture, source: &[&str]) -> Self {
         let parent = tempfile::tempdir_in(backup.dir()).unwrap().keep();
-        let member = MemberAt::new("m0", parent.join("m0"));
+        let member = TestMember::new("m0", parent.join("m0"));
         let output =
             try_restore(backup, source, std::slice::from_ref(&member), &["--bump-revision=0"]);
         assert!(matches!(output.code, 0 | 3), "{source:?}: {} {}", output.code, output.stderr);
 
         let receipt = output.json();
-        assert_valid(&receipt);
+        assert_matches_schema(&receipt);
         Self { code: output.code, receipt, member }
     }
 
     /// Restores from the data directory `dir`.
     #[track_caller]
-    fn from_dir(backup: &Backup, dir: &Path) -> Self {
+    fn from_dir(backup: &BackupFixture, dir: &Path) -> Self {
         Self::from_source(backup, &["--file", dir.to_str().unwrap()])
     }
 
@@ -108,7 +111,7 @@ impl RestoreOutcome {
 
     /// Returns the revision and the HashKV of the restored database.
     fn revision_and_hash(&self) -> (i64, (u64, i64)) {
-        (self.receipt["plan"]["revision"].as_i64().unwrap(), hash_of(&self.receipt))
+        (self.receipt["plan"]["revision"].as_i64().unwrap(), reported_hash_kv(&self.receipt))
     }
 
     /// Returns the codes of the plan's notices at `level`, such as `warning`.

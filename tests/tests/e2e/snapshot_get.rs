@@ -6,29 +6,29 @@ mod names;
 
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::proxy::{Fault, Proxy};
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
 use serde_json::Value;
 
-use crate::stream::{archived, archiving};
+use crate::stream::{start_archiving, wait_for_archive};
 
 #[test]
 fn now_resolves_to_latest_snapshot_without_change_archive() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster.ctl(&["put", "/a", "1"]);
     let id = backup.save();
 
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0"];
-    let receipt = backup.json(&[&["restore", "now"], &flags[..]].concat());
+    let receipt = backup.run_json(&[&["restore", "now"], &flags[..]].concat());
     assert_eq!(receipt["plan"]["source"], id.as_str(), "{receipt:#}");
-    backup.run(&["verify", "now"]).ok();
+    backup.run(&["verify", "now"]).assert_ok();
 }
 
 /// Values that are easy to mangle: binary, ending in a newline, only a newline, and long.
@@ -36,61 +36,64 @@ const VALUES: [&[u8]; 4] = [b"k8s\0\n\x0a\xff\x00", b"two\nlines\n", b"\n", &[7;
 
 #[test]
 fn get_returns_exact_bytes_of_deleted_keys() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
 
     let keys: Vec<_> = (0..VALUES.len()).map(|n| format!("/shop/{n}")).collect();
     for (key, value) in keys.iter().zip(VALUES) {
-        cluster.ctl_with(&["put", key], value);
+        cluster.ctl_with_stdin(&["put", key], value);
     }
     cluster.ctl(&["put", "/shopping", "other"]);
     let last_put = cluster.revision();
     backup.save();
-    backup.run(&["snapshot", "save", &backup.path("plain.db")]).ok();
+    backup.run(&["snapshot", "save", &backup.path("plain.db")]).assert_ok();
 
     keys.iter().for_each(|key| drop(cluster.ctl(&["del", key])));
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let point_in_time = format!("@r{last_put}");
     for source in [&point_in_time, "latest", &backup.path("plain.db")] {
         for (key, value) in keys.iter().zip(VALUES) {
-            let output = backup.run(&["snapshot", "get", source, key]).ok();
+            let output = backup.run(&["snapshot", "get", source, key]).assert_ok();
             assert_eq!(output.stdout, value, "{source} {key}");
-            cluster.ctl_with(&["put", key], &output.stdout);
+            cluster.ctl_with_stdin(&["put", key], &output.stdout);
         }
 
-        let listed = backup.json(&["snapshot", "get", source, "/shop/", "--prefix"]);
+        let listed = backup.run_json(&["snapshot", "get", source, "/shop/", "--prefix"]);
         let values_of = |report: &Value, field: &str| -> Vec<_> {
             let entries = report[field].as_array().unwrap().iter();
             entries.map(|entry| entry["value"].as_str().unwrap().to_owned()).collect()
         };
-        let live = cluster.ask(&["get", "/shop/", "--prefix"]);
+        let live = cluster.ctl_json(&["get", "/shop/", "--prefix"]);
         assert_eq!(values_of(&listed, "keys"), values_of(&live, "kvs"), "{source}");
         assert_eq!(listed["keys"][1]["key"], "/shop/1");
     }
 
     // The suggested revision precedes the first deletion among the selected keys.
     let hint = format!("`etcdr snapshot get {point_in_time} /shop/ --prefix`");
-    backup.run(&["stream", "history", "/shop/", "--prefix"]).ok().saying(&hint);
-    backup.run(&["stream", "history", "/shop/"]).ok().saying(wording("history.add-prefix"));
+    backup.run(&["stream", "history", "/shop/", "--prefix"]).assert_ok().assert_stderr(&hint);
+    backup
+        .run(&["stream", "history", "/shop/"])
+        .assert_ok()
+        .assert_stderr(wording("history.add-prefix"));
     let hint = format!("`etcdr snapshot get @r{} /shop/1`", last_put + 1);
-    backup.run(&["stream", "history", "/shop/1"]).ok().saying(&hint);
+    backup.run(&["stream", "history", "/shop/1"]).assert_ok().assert_stderr(&hint);
 
     // An unknown cluster is an error, not a cluster without changes.
     for args in [&["stream", "status"][..], &["stream", "history", "/shop/1"]] {
         backup
             .run(&[args, &["--cluster", "prod"]].concat())
-            .ends_with(21)
-            .saying(&wording_with("repository.unknown-cluster", &[&"prod"]));
+            .assert_code(21)
+            .assert_stderr(&wording_with("repository.unknown-cluster", &[&"prod"]));
     }
 
     // For a missing key, stdout stays empty, so that a script cannot mistake it for a value.
     for (source, key) in [("now", "/shop/1"), ("latest", "/shop")] {
         let output = backup
             .run(&["snapshot", "get", source, key])
-            .ends_with(1)
-            .saying(wording("get.key-not-found"));
+            .assert_code(1)
+            .assert_stderr(wording("get.key-not-found"));
         assert_eq!(output.stdout, b"", "{source}");
     }
 
@@ -98,18 +101,18 @@ fn get_returns_exact_bytes_of_deleted_keys() {
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--dry-run", "-o", "json"];
     backup
         .run(&[&["restore", "latest"], &flags[..]].concat())
-        .ok()
-        .with_notice("restore.later_changes");
+        .assert_ok()
+        .assert_notice("restore.later_changes");
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn get_uses_index_to_read_one_key_of_large_snapshot() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
-    let mut backup = Backup::at(&s3.url(), &s3.env(&proxy.address));
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&proxy.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     for (name, value) in [("db", "old"), ("compacted", "x"), ("deleted", "x")] {
         cluster.ctl(&["put", &format!("/registry/secrets/shop/{name}"), value]);
     }
@@ -126,7 +129,7 @@ fn get_uses_index_to_read_one_key_of_large_snapshot() {
     };
 
     for n in 0..80 {
-        cluster.ctl_with(&["put", &format!("/noise/{n}")], &filler_value(n));
+        cluster.ctl_with_stdin(&["put", &format!("/noise/{n}")], &filler_value(n));
     }
 
     cluster.ctl(&["del", "/registry/secrets/shop/compacted"]);
@@ -144,8 +147,11 @@ fn get_uses_index_to_read_one_key_of_large_snapshot() {
 
     // Returns the command's output and the number of bytes that it transferred.
     let get = |id: &str, args: &[&str]| {
-        let bytes_before = proxy.moved();
-        (backup.run(&[&["snapshot", "get", id], args].concat()), proxy.moved() - bytes_before)
+        let bytes_before = proxy.bytes_transferred();
+        (
+            backup.run(&[&["snapshot", "get", id], args].concat()),
+            proxy.bytes_transferred() - bytes_before,
+        )
     };
 
     assert!(get(&defragmented, &["-n", "shop"]).1 > 48 << 20);
@@ -155,15 +161,15 @@ fn get_uses_index_to_read_one_key_of_large_snapshot() {
         (&["/noise/79"], filler_value(79)),
     ] {
         let (output, bytes) = get(&defragmented, args);
-        assert!(output.ok().stdout == value && bytes <= 32 << 20, "{args:?}: {bytes}");
-        assert!(get(&fragmented, args).0.ok().stdout == value, "{args:?}");
+        assert!(output.assert_ok().stdout == value && bytes <= 32 << 20, "{args:?}: {bytes}");
+        assert!(get(&fragmented, args).0.assert_ok().stdout == value, "{args:?}");
     }
 
     for deleted_object in ["secret/compacted", "secret/deleted"] {
         get(&fragmented, &[deleted_object, "-n", "shop"])
             .0
-            .ends_with(1)
-            .saying(wording("get.nearest"));
+            .assert_code(1)
+            .assert_stderr(wording("get.nearest"));
     }
-    backup.run(&["verify", &fragmented, "--level", "semantic"]).ok();
+    backup.run(&["verify", &fragmented, "--level", "semantic"]).assert_ok();
 }

@@ -5,9 +5,9 @@ mod recovery_point;
 mod safety;
 mod transfer;
 
-use etcdr_tests::backup::{Backup, etcdr};
-use etcdr_tests::etcd::{Cluster, Extra};
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -58,7 +58,7 @@ fn get_value(cluster: &Cluster, key: &str) -> String {
 
 /// Starts a cluster with the namespaces `shop` and `blog`, marks the `shop` objects for deletion as
 /// Kubernetes does, and takes a snapshot. Then deletes all objects and rewrites one `blog` secret.
-fn cluster_with_deleted_shop(backup: &mut Backup) -> Cluster {
+fn cluster_with_deleted_shop(backup: &mut BackupFixture) -> Cluster {
     let cluster = one_member_cluster(backup);
     for key in SHOP_KEYS {
         put(&cluster, key, &object_json(key, false));
@@ -83,17 +83,18 @@ fn lost_kinds(report: &Value) -> Vec<&str> {
 
 #[test]
 fn namespace_is_restored_to_state_before_deletion_started() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = cluster_with_deleted_shop(&mut backup);
 
-    let preview = backup.run(&["undelete", "latest", "-n", "shop"]).ok();
+    let preview = backup.run(&["undelete", "latest", "-n", "shop"]).assert_ok();
     assert!(
         preview.stdout_text().contains(&wording_with("undelete.preview", &[&5])),
         "{preview:?}"
     );
     assert_eq!(get_value(&cluster, SHOP_KEYS[0]), "", "nothing was changed");
 
-    let report = backup.json(&["undelete", "latest", "-n", "shop", APPLY_FLAGS[0], APPLY_FLAGS[1]]);
+    let report =
+        backup.run_json(&["undelete", "latest", "-n", "shop", APPLY_FLAGS[0], APPLY_FLAGS[1]]);
     assert_eq!(report_entry(&report, "web-1")["verdict"], "skipped");
     // The pod is skipped, because its controller creates it again.
     assert_eq!(
@@ -110,53 +111,55 @@ fn namespace_is_restored_to_state_before_deletion_started() {
     let undo = report["undo_commands"].as_array().unwrap();
     assert!(undo.contains(&"kubectl delete secrets -n shop db".into()), "{report}");
     assert_eq!(get_value(&cluster, "/registry/namespaces/blog"), "");
-    backup.run(&["undelete", "latest", "-n", "shop", "--yes"]).ends_with(3);
+    backup.run(&["undelete", "latest", "-n", "shop", "--yes"]).assert_code(3);
 }
 
 #[test]
 fn selected_objects_are_restored_and_existing_ones_are_kept() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = cluster_with_deleted_shop(&mut backup);
     let undelete =
         |args: &[&str]| backup.run(&[&["undelete", "latest", APPLY_FLAGS[1]], args].concat());
 
     // The objects need their namespace, so it is restored too.
-    undelete(&["secret/db", "po", "-n", "shop", "--yes"]).ends_with(3);
+    undelete(&["secret/db", "po", "-n", "shop", "--yes"]).assert_code(3);
     assert_eq!(get_value(&cluster, SHOP_KEYS[5]), object_json(SHOP_KEYS[5], false));
     assert_eq!(get_value(&cluster, SHOP_KEYS[4]), "", "the pod's owner is missing");
 
     undelete(&["po", "-n", "shop", "--yes", "--force"])
-        .ends_with(2)
-        .saying(wording("undelete.force-needs-names"));
-    undelete(&["po/web-1", "-n", "shop", "--yes", "--force"]).ok();
+        .assert_code(2)
+        .assert_stderr(wording("undelete.force-needs-names"));
+    undelete(&["po/web-1", "-n", "shop", "--yes", "--force"]).assert_ok();
     assert_eq!(get_value(&cluster, SHOP_KEYS[4]), object_json(SHOP_KEYS[4], false));
     assert_eq!(get_value(&cluster, SHOP_KEYS[0]), object_json(SHOP_KEYS[0], false));
     assert_eq!(get_value(&cluster, SHOP_KEYS[1]), "");
 
-    undelete(&["/registry/configmaps/", "--prefix", "--yes"]).ok();
+    undelete(&["/registry/configmaps/", "--prefix", "--yes"]).assert_ok();
     assert_eq!(get_value(&cluster, SHOP_KEYS[1]), object_json(SHOP_KEYS[1], false));
 
-    let output = undelete(&["secret/db", "-n", "blog", "--yes"]).ends_with(3);
+    let output = undelete(&["secret/db", "-n", "blog", "--yes"]).assert_code(3);
     assert!(output.stdout_text().contains(wording("undelete.add-replace")), "{output:?}");
     assert_eq!(get_value(&cluster, "/registry/secrets/blog/db"), "changed");
-    undelete(&["secret/db", "-n", "blog", "--replace", "--yes"]).ok();
+    undelete(&["secret/db", "-n", "blog", "--replace", "--yes"]).assert_ok();
     assert_eq!(get_value(&cluster, "/registry/secrets/blog/db"), object_json("db", false));
 }
 
 #[test]
 fn terminating_objects_and_invalid_selectors_are_rejected() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = cluster_with_deleted_shop(&mut backup);
     put(&cluster, SHOP_KEYS[0], &object_json(SHOP_KEYS[0], true));
     let undelete =
         |args: &[&str]| backup.run(&[&["undelete", "latest", APPLY_FLAGS[1]], args].concat());
 
-    undelete(&["-n", "shop", "--yes"]).ends_with(11).saying(wording("undelete.still-deleting"));
-    undelete(&["secret/", "-n", "shop"]).ends_with(2);
+    undelete(&["-n", "shop", "--yes"])
+        .assert_code(11)
+        .assert_stderr(wording("undelete.still-deleting"));
+    undelete(&["secret/", "-n", "shop"]).assert_code(2);
     undelete(&["secret/db", "/registry/a"])
-        .ends_with(2)
-        .saying(wording("undelete.objects-and-keys"));
-    undelete(&[]).ends_with(2);
+        .assert_code(2)
+        .assert_stderr(wording("undelete.objects-and-keys"));
+    undelete(&[]).assert_code(2);
     assert_eq!(get_value(&cluster, SHOP_KEYS[5]), "");
 
     // After a compaction, only the versions with a deletion timestamp are left.
@@ -164,16 +167,16 @@ fn terminating_objects_and_invalid_selectors_are_rejected() {
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
     backup.save();
     cluster.ctl(&["del", "/registry/", "--prefix"]);
-    let report = undelete(&["-n", "shop", "--yes", "-o", "json"]).ends_with(3).json();
+    let report = undelete(&["-n", "shop", "--yes", "-o", "json"]).assert_code(3).json();
     assert_eq!(report["being_deleted"], json!([SHOP_KEYS[1], SHOP_KEYS[0]]));
     assert_eq!(get_value(&cluster, SHOP_KEYS[0]) + &get_value(&cluster, SHOP_KEYS[1]), "");
 }
 
 /// The object `{}` encrypted at rest, by `openssl enc -aes-128-cbc` with the key
 /// `0123456789abcdef`.
-pub(crate) const SEALED: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
+pub(crate) const ENCRYPTED_OBJECT: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
     \xc9\xa9\x92\xb1\x07\x94\x0e\x63\xf1\x68\x9e\x1a\x8c\xbd\x95\x8a";
-/// An object with a deletion timestamp, encrypted with the same key as [`SEALED`].
+/// An object with a deletion timestamp, encrypted with the same key as [`ENCRYPTED_OBJECT`].
 const ENCRYPTED_MARKED_OBJECT: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
     \x4f\x78\x9d\xba\x48\xbd\x07\x9c\xe0\x91\xe7\x61\x0b\x14\xf2\xea\
     \x8d\x78\x20\x13\x7b\x62\x80\xc1\x03\x5a\x29\x23\xca\x9f\x54\x5b\
@@ -181,17 +184,17 @@ const ENCRYPTED_MARKED_OBJECT: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
 
 #[test]
 fn encrypted_value_is_restored_only_with_matching_encryption_config() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let key = "/registry/secrets/default/sealed";
-    cluster.ctl_with(&["put", key], SEALED);
-    let before = cluster.ask(&["get", key]);
-    cluster.ctl_with(&["put", key], ENCRYPTED_MARKED_OBJECT);
+    cluster.ctl_with_stdin(&["put", key], ENCRYPTED_OBJECT);
+    let before = cluster.ctl_json(&["get", key]);
+    cluster.ctl_with_stdin(&["put", key], ENCRYPTED_MARKED_OBJECT);
     backup.save();
     cluster.ctl(&["del", key]);
 
     let args = ["undelete", "latest", "secret/sealed", APPLY_FLAGS[0], APPLY_FLAGS[1]];
-    backup.run(&args).ends_with(12).saying("aescbc:v1 old");
+    backup.run(&args).assert_code(12).assert_stderr("aescbc:v1 old");
 
     let undelete_with_config = |config: String| {
         let file = backup.path("encryption.yaml");
@@ -205,26 +208,30 @@ fn encrypted_value_is_restored_only_with_matching_encryption_config() {
 
     let correct_key = "MDEyMzQ1Njc4OWFiY2RlZg==";
     let wrong_key = "ZmVkY2JhOTg3NjU0MzIxMA==";
-    undelete_with_config(config("secrets", wrong_key)).ends_with(12).saying("aescbc:v1 old");
-    undelete_with_config(config("configmaps", correct_key)).ends_with(12).saying("aescbc:v1 old");
+    undelete_with_config(config("secrets", wrong_key))
+        .assert_code(12)
+        .assert_stderr("aescbc:v1 old");
+    undelete_with_config(config("configmaps", correct_key))
+        .assert_code(12)
+        .assert_stderr("aescbc:v1 old");
     assert!(
         !undelete_with_config(format!("- secret: {correct_key}"))
-            .ends_with(12)
+            .assert_code(12)
             .stderr
             .contains(correct_key)
     );
     assert_eq!(get_value(&cluster, key), "");
 
-    undelete_with_config(config("secrets", correct_key)).ok();
-    assert_eq!(cluster.ask(&["get", key])["kvs"][0]["value"], before["kvs"][0]["value"]);
+    undelete_with_config(config("secrets", correct_key)).assert_ok();
+    assert_eq!(cluster.ctl_json(&["get", key])["kvs"][0]["value"], before["kvs"][0]["value"]);
 }
 
 #[test]
 fn objects_are_transferred_encrypted_to_host_without_decryption_key() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = cluster_with_deleted_shop(&mut backup);
-    let mut node = Backup::without_repository();
-    node.watch(&cluster);
+    let mut node = BackupFixture::without_repository();
+    node.use_cluster(&cluster);
     let [passphrase_bundle, recipient_bundle, right_file, wrong_file] =
         ["1.age", "2.age", "right", "wrong"].map(|name| node.path(name));
     std::fs::write(&right_file, "a long passphrase\n").unwrap();
@@ -232,27 +239,27 @@ fn objects_are_transferred_encrypted_to_host_without_decryption_key() {
 
     let send = |args: &[&str]| backup.run(&[&["undelete", "latest", "-n", "shop"], args].concat());
     send(&["--to", &passphrase_bundle])
-        .ends_with(2)
-        .saying(wording("undelete.file-needs-encryption"));
-    send(&["secret/db", "--to", &passphrase_bundle, "--passphrase-file", &right_file]).ok();
-    send(&["--to", &recipient_bundle, "--recipient", &node.recipient()]).ok();
+        .assert_code(2)
+        .assert_stderr(wording("undelete.file-needs-encryption"));
+    send(&["secret/db", "--to", &passphrase_bundle, "--passphrase-file", &right_file]).assert_ok();
+    send(&["--to", &recipient_bundle, "--recipient", &node.recipient()]).assert_ok();
 
     let receive = |args: &[&str]| {
         node.run(&[&["undelete", APPLY_FLAGS[0], APPLY_FLAGS[1], "--from"], args].concat())
     };
-    receive(&[&passphrase_bundle]).ends_with(12);
-    receive(&[&passphrase_bundle, "--passphrase-file", &wrong_file]).ends_with(12);
+    receive(&[&passphrase_bundle]).assert_code(12);
+    receive(&[&passphrase_bundle, "--passphrase-file", &wrong_file]).assert_code(12);
 
     let bytes = std::fs::read(&recipient_bundle).unwrap();
     assert!(!String::from_utf8_lossy(&bytes).contains("/registry/"));
     std::fs::write(&wrong_file, &bytes[..bytes.len() - 1]).unwrap();
-    receive(&[&wrong_file]).ends_with(20);
+    receive(&[&wrong_file]).assert_code(20);
     assert_eq!(get_value(&cluster, SHOP_KEYS[0]), "");
 
-    receive(&[&passphrase_bundle, "--passphrase-file", &right_file]).ok();
+    receive(&[&passphrase_bundle, "--passphrase-file", &right_file]).assert_ok();
     assert_eq!(get_value(&cluster, SHOP_KEYS[5]), object_json(SHOP_KEYS[5], false));
     let args = ["undelete", "--from", &recipient_bundle, APPLY_FLAGS[0], APPLY_FLAGS[1]];
-    assert_eq!(node.json(&args)["back"], 3);
+    assert_eq!(node.run_json(&args)["back"], 3);
     assert_eq!(get_value(&cluster, SHOP_KEYS[3]), object_json(SHOP_KEYS[3], false));
 }
 
@@ -260,39 +267,44 @@ fn objects_are_transferred_encrypted_to_host_without_decryption_key() {
 fn run_bash(cluster: &Cluster, script: &str) {
     let mut bash = command("bash");
     let script = format!("PATH={}:$PATH\n{script}", versions::newest().dir.display());
-    finish(bash.args(["-ec", &script]).env("ETCDCTL_ENDPOINTS", cluster.endpoint()), &[]).ok();
+    run_to_exit(bash.args(["-ec", &script]).env("ETCDCTL_ENDPOINTS", cluster.endpoint()), &[])
+        .assert_ok();
 }
 
 /// Runs a command that etcdr printed, in bash, from another directory and with a clean environment.
-fn run_as_printed(printed: &Value) -> Said {
+fn run_as_printed(printed: &Value) -> CommandOutput {
     let script = format!("etcdr() {{ \"$0\" \"$@\"; }}; {}", printed.as_str().unwrap());
-    finish(command("bash").args(["-ec", &script]).arg(etcdr()).current_dir("/"), &[])
+    run_to_exit(command("bash").args(["-ec", &script]).arg(etcdr_binary()).current_dir("/"), &[])
 }
 
 #[test]
 fn receipt_of_partial_undelete_lists_results_and_undo_commands() {
-    let mut backup = Backup::new();
-    backup.set("XDG_STATE_HOME", &backup.path("state"));
+    let mut backup = BackupFixture::new();
+    backup.set_env("XDG_STATE_HOME", &backup.path("state"));
     let first = one_member_cluster(&mut backup);
     run_bash(
         &first,
         r#"for K in /a /changed $'/\xff\e[2J\n' '/$(false) '\'; do etcdctl put "$K" 1; done"#,
     );
-    first.ctl_with(&["put", "/big"], &[b'x'; 100_000]);
+    first.ctl_with_stdin(&["put", "/big"], &[b'x'; 100_000]);
     backup.save();
 
-    let extra = Extra { server_args: vec!["--max-request-bytes=9999".into()], ..Extra::default() };
-    let mut small = Cluster::new_with(versions::newest(), 1, &backup.dir().join("small"), extra);
-    backup.watch(&small);
+    let extra = ClusterSettings {
+        server_args: vec!["--max-request-bytes=9999".into()],
+        ..ClusterSettings::default()
+    };
+    let mut small =
+        Cluster::with_settings(versions::newest(), 1, &backup.dir().join("small"), extra);
+    backup.use_cluster(&small);
     put(&small, "/changed", "two\nlines");
 
     let args = ["undelete", "latest", "/", "--prefix", "--yes", "--replace"];
     let revision = small.revision();
     let output = backup
         .run(&args)
-        .ends_with(1)
-        .saying(&wording_with("undelete.write-failed", &[&"/big"]))
-        .saying(&wording_with("undelete.progress", &[&4, &5]));
+        .assert_code(1)
+        .assert_stderr(&wording_with("undelete.write-failed", &[&"/big"]))
+        .assert_stderr(&wording_with("undelete.progress", &[&4, &5]));
     assert!(!output.stdout.contains(&0x1b), "{output:?}");
     assert_eq!(small.revision(), revision + 4, "each key has a revision of its own");
 
@@ -301,16 +313,17 @@ fn receipt_of_partial_undelete_lists_results_and_undo_commands() {
     assert_eq!(receipt["not_back"], json!([{"kind": "keys", "names": ["/big"]}]));
 
     small.kill();
-    let large = crate::boot(versions::newest(), small.members.clone());
-    backup.watch(&large);
-    assert_eq!(backup.json(&args)["back"], 1);
+    let large = crate::boot_restored(versions::newest(), small.members.clone());
+    backup.use_cluster(&large);
+    assert_eq!(backup.run_json(&args)["back"], 1);
 
     for undo in receipt["undo_commands"].as_array().unwrap() {
         // The restarted member listens on another port.
         let printed = receipt["target"]["endpoint"].as_str().unwrap();
-        run_as_printed(&undo.as_str().unwrap().replace(printed, large.endpoint()).into()).ok();
+        run_as_printed(&undo.as_str().unwrap().replace(printed, large.endpoint()).into())
+            .assert_ok();
     }
     let remaining_keys = large.ctl(&["get", "/", "--prefix", "--keys-only"]);
     assert_eq!(remaining_keys.split_whitespace().collect::<Vec<_>>(), ["/big", "/changed"]);
-    assert_eq!(large.ask(&["get", "/changed"])["kvs"][0]["value"], "dHdvCmxpbmVz");
+    assert_eq!(large.ctl_json(&["get", "/changed"])["kvs"][0]["value"], "dHdvCmxpbmVz");
 }

@@ -9,6 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::paths::{FileReferences, PathReference, code_tokens, parse_references};
 use crate::tokens::Token;
 
+/// Modules that may be part of a cycle: `error` names the types of all modules, and `deprecated`
+/// wraps items that their modules re-export under a previous name.
+const EXEMPT_MODULES: [&str; 2] = ["error", "deprecated"];
+
 /// The path of a module, relative to the crate root.
 type ModulePath = Vec<String>;
 /// The dependencies between the children of one module, each with the first location that causes
@@ -116,7 +120,7 @@ impl ModuleGraph {
                 continue;
             };
 
-            if user != "error" && used != "error" {
+            if ![user, used].iter().any(|name| EXEMPT_MODULES.contains(&name.as_str())) {
                 let edges = edges_by_parent.entry(from[..parent_depth].to_vec()).or_default();
                 edges.entry((user.clone(), used.clone())).or_insert_with(|| location.clone());
             }
@@ -367,6 +371,8 @@ fn cycles_between_sibling_modules_are_detected() {
     // Parent-child references, `error`, other crates, tests and documentation are ignored.
     check(&[root, ("a.rs", "mod y; use y::Y;"), ("a/y.rs", "use super::A; use crate::top;")], &[]);
     check(&[root, ("a.rs", "use crate::error::E;"), ("error.rs", "use crate::a::A;")], &[]);
+    let aliases = ("deprecated.rs", "use crate::a::New;");
+    check(&[root, ("a.rs", "pub use crate::deprecated::Old;"), aliases], &[]);
     check(&[root, ("a.rs", "use b::B; use ::b::C;"), ("b.rs", "use crate::a;")], &[]);
     check(&[root, ("a.rs", "/// [`crate::b::B`]\nfn f() {}"), ("b.rs", "use crate::a;")], &[]);
     let a = ("a.rs", "#[cfg(test)] mod tests; #[cfg(test)] mod more { use crate::b; }");

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::skip;
 
 use crate::workspace_root;
@@ -39,10 +39,10 @@ fn each_linter_checks_only_its_own_files() {
             fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
             fs::write(path, content).expect("a file");
         }
-        finish(command("git").arg("init").current_dir(&repository), &[]).ok();
+        run_to_exit(command("git").arg("init").current_dir(&repository), &[]).assert_ok();
 
         let mut lint = command(workspace_root().join("scripts/lint-scripts"));
-        let output = finish(lint.current_dir(&repository), &[]);
+        let output = run_to_exit(lint.current_dir(&repository), &[]);
         assert_eq!(output.code, i32::from(finding.is_some()), "{name}: {output:?}");
         assert!(output.stdout_text().contains(finding.unwrap_or("")), "{name}: {output:?}");
     }

@@ -1,6 +1,6 @@
 //! Tests of cluster-wide pauses, with an in-memory repository.
 
-use etcdr_schemas::pause::holding;
+use etcdr_schemas::pause::find_pause;
 
 use super::*;
 use crate::claims::tests::{agent, clock, lineage, repository};
@@ -71,7 +71,7 @@ async fn concurrent_pause_requests_all_take_effect() {
     assert_eq!(changed, configured, "each is changed by one of them");
 
     let pauses = read_pauses(&store, &cluster).await.unwrap();
-    assert!(configured.iter().all(|name| holding(&pauses, name).is_some()), "{pauses:?}");
+    assert!(configured.iter().all(|name| find_pause(&pauses, name).is_some()), "{pauses:?}");
     // Another etcd cluster with the same cluster name is not paused.
     assert_eq!(read_pauses(&store, &lineage(Some(8))).await.unwrap(), []);
 

@@ -12,12 +12,12 @@ use etcdr_schemas::{ClusterId, Quorum};
 use super::super::conditions as kinds;
 use super::super::conditions::Cause;
 use super::{MAX_LIST_ENTRIES, ObservedState, member_display_name};
-use crate::event::{MemberSeen, SnapshotSeen, cluster_of};
+use crate::event::{ListedSnapshot, ObservedMember, cluster_of};
 
 impl ObservedState {
     /// Records the result of polling the members, and raises or clears the conditions of each
     /// member.
-    pub(super) fn update_members(&mut self, members: &[MemberSeen], now: DateTime<Utc>) {
+    pub(super) fn update_members(&mut self, members: &[ObservedMember], now: DateTime<Utc>) {
         self.members = members.iter().take(MAX_LIST_ENTRIES).cloned().collect();
         self.members_polled_at = Some(now);
 
@@ -282,7 +282,7 @@ impl ObservedState {
     /// Updates the time of the last full consistency check from this cluster's listed snapshots.
     pub(super) fn update_last_comparison(
         &mut self,
-        snapshots: &[SnapshotSeen],
+        snapshots: &[ListedSnapshot],
         now: DateTime<Utc>,
     ) {
         let local_snapshots = snapshots.iter().filter(|snapshot| {

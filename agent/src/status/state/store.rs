@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
-use etcdr_operations::archive::{Archived, ArchivedTimes};
+use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_operations::key_pairs::{KeyFault, KeyPair};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
@@ -12,7 +12,9 @@ use etcdr_schemas::{ClusterId, Message, SnapshotId, Subcommand, message};
 
 use super::kinds::{self, ConditionKind};
 use super::{MAX_LIST_ENTRIES, ObservedState, truncate_text};
-use crate::event::{ArchiveSeen, CatalogSeen, ChangesSeen, ClaimOutcome, Event, ScheduleSeen};
+use crate::event::{
+    ArchiveReplication, ArchiveUpdate, CatalogSummary, ClaimOutcome, Event, ScheduleState,
+};
 
 impl ObservedState {
     pub(super) fn record_lock_outcome(
@@ -79,7 +81,7 @@ impl ObservedState {
     }
 
     /// Clears the failover warning once the primary repository has that snapshot or a newer one.
-    pub(super) fn clear_finished_failover(&mut self, catalog: &CatalogSeen) {
+    pub(super) fn clear_finished_failover(&mut self, catalog: &CatalogSummary) {
         let newest = catalog.newest.first().map(|snapshot| snapshot.candidate.id);
         self.conditions.retain(&kinds::FAILOVER, |id| id.parse::<SnapshotId>().ok() > newest);
     }
@@ -120,11 +122,11 @@ const MAX_LAG_SAMPLES: usize = 288;
 
 impl ObservedState {
     /// Updates the status of the change archive, and raises a condition if archiving is late.
-    pub(super) fn update_archive(&mut self, update: &ArchiveSeen, now: DateTime<Utc>) {
+    pub(super) fn update_archive(&mut self, update: &ArchiveUpdate, now: DateTime<Utc>) {
         let previous = self.stream.take().unwrap_or_default();
         let mut status = match update {
-            ArchiveSeen::Off => return self.conditions.clear_all(&kinds::ARCHIVE_LATE),
-            ArchiveSeen::Kept(ArchivedTimes { periods, lost }) => {
+            ArchiveUpdate::Off => return self.conditions.clear_all(&kinds::ARCHIVE_LATE),
+            ArchiveUpdate::Kept(ArchivedTimes { periods, lost }) => {
                 let is_local_cluster =
                     |(cluster, _): &(ClusterId, _)| self.local_cluster_id == Some(*cluster);
                 self.last_change_before_rollback =
@@ -132,7 +134,7 @@ impl ObservedState {
                 self.stream = Some(StreamStatus { periods: periods.clone(), ..previous });
                 return;
             }
-            ArchiveSeen::Compared(hash) => {
+            ArchiveUpdate::Compared(hash) => {
                 let hashed = Some(HashedRevision {
                     revision: hash.revision,
                     members: hash.agreed.len() as u64,
@@ -140,7 +142,7 @@ impl ObservedState {
                 self.stream = Some(StreamStatus { hashed, ..previous });
                 return;
             }
-            ArchiveSeen::Archived(Archived {
+            ArchiveUpdate::Archived(ArchiveProgress {
                 durable,
                 behind,
                 until,
@@ -156,10 +158,10 @@ impl ObservedState {
                 error: None,
                 ..previous
             },
-            ArchiveSeen::Failed(error) => {
+            ArchiveUpdate::Failed(error) => {
                 StreamStatus { error: Some(truncate_text(error)), ..previous }
             }
-            ArchiveSeen::Lost(error) => StreamStatus {
+            ArchiveUpdate::Lost(error) => StreamStatus {
                 error: Some(truncate_text(error)),
                 lag: previous.lag,
                 ..StreamStatus::default()
@@ -189,12 +191,12 @@ impl ObservedState {
 
     /// Records the progress of change archive replication. If the update has no time, the previous
     /// time is kept.
-    pub(super) fn update_replicated_changes(&mut self, update: &ChangesSeen) {
+    pub(super) fn update_replicated_changes(&mut self, update: &ArchiveReplication) {
         let previous = self.replicated_changes.remove(&update.repository);
         if update.copies {
             let until = update.until.or(previous.and_then(|previous| previous.until));
             self.replicated_changes
-                .insert(update.repository.clone(), ChangesSeen { until, ..update.clone() });
+                .insert(update.repository.clone(), ArchiveReplication { until, ..update.clone() });
         }
     }
 }
@@ -380,7 +382,7 @@ impl ObservedState {
 // Paused schedules. Each pause yields one warning, whether it covers one schedule or all.
 
 impl ObservedState {
-    pub(super) fn update_schedules(&mut self, schedules: &[ScheduleSeen], now: DateTime<Utc>) {
+    pub(super) fn update_schedules(&mut self, schedules: &[ScheduleState], now: DateTime<Utc>) {
         self.schedules = schedules.iter().take(MAX_LIST_ENTRIES).cloned().collect();
         let is_configured = |name: &str| schedules.iter().any(|schedule| schedule.name == name);
         self.conditions.retain(&kinds::LOCK_FAILED, is_configured);
@@ -391,7 +393,7 @@ impl ObservedState {
     /// Raises a condition for each pause that applies only to this agent.
     fn update_local_pauses(&mut self, now: DateTime<Utc>) {
         let is_paused_locally =
-            |schedule: &&ScheduleSeen| schedule.paused && schedule.paused_for_all.is_none();
+            |schedule: &&ScheduleState| schedule.paused && schedule.paused_for_all.is_none();
         let names: Vec<_> = self
             .schedules
             .iter()
@@ -449,7 +451,7 @@ mod tests {
 
     #[test]
     fn member_without_an_agent_is_reported_after_a_day() {
-        let mut state = ObservedState::new(Limits::of(&Config::default()));
+        let mut state = ObservedState::new(Limits::from_config(&Config::default()));
         let at_hour = |hours| DateTime::UNIX_EPOCH + TimeDelta::hours(hours);
         // The current hour, the members without an agent (with last-seen times), and the
         // expected number of warnings.

@@ -44,7 +44,7 @@ impl Args {
             let source_dir = self.from.clone();
             let target_dir = self.folder.clone();
             let result =
-                context::blocking(move || install(source_dir.as_deref(), &target_dir)).await?;
+                context::run_blocking(move || install(source_dir.as_deref(), &target_dir)).await?;
             if self.once {
                 result?;
                 return Ok(ExitCode::Done);
@@ -56,7 +56,7 @@ impl Args {
             if warning != last_warning
                 && let Some(warning) = &warning
             {
-                output::notice(warning);
+                output::print_notice(warning);
             }
             last_warning = warning;
 

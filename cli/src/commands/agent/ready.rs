@@ -25,7 +25,7 @@ impl Args {
 
         let has_recipients = !global.settings.config.repository.recipients.is_empty();
         let reasons = not_ready_reasons(&report, has_recipients, self.through.as_deref());
-        output::lines(&reasons)?;
+        output::print_lines(&reasons)?;
         Ok(if report.ready { ExitCode::Done } else { ExitCode::Failed })
     }
 }

@@ -55,18 +55,18 @@ impl Args {
                 .map(|remaining_pause| message!["; ", remaining_pause])
                 .unwrap_or_default();
             let text = message![format!("nothing was changed: {subject} {verb} {state}"), detail];
-            output::notice(&NoticeKind::CommandNoChange.with(text));
+            output::print_notice(&NoticeKind::CommandNoChange.with(text));
             return Ok(ExitCode::Warnings);
         }
 
-        output::lines(&changed)?;
+        output::print_lines(&changed)?;
         if let Some(remaining_pause) = remaining_pause {
-            output::notice(&NoticeKind::ScheduleStillPaused.with(remaining_pause));
+            output::print_notice(&NoticeKind::ScheduleStillPaused.with(remaining_pause));
             return Ok(ExitCode::Warnings);
         }
 
         if pause && !global.quiet {
-            output::notice(&if all {
+            output::print_notice(&if all {
                 NoticeKind::SchedulePausedForAll.with(cluster_pause_note())
             } else {
                 NoticeKind::SchedulePaused.with(LOCAL_PAUSE_NOTE)

@@ -36,7 +36,7 @@ pub(super) fn print_findings(report: &AuditReport) {
                 Severity::Warning => "warning",
                 Severity::Notice => "note",
             };
-            output::say(format!(
+            output::print_stderr(format!(
                 "{label}: {}: {}: {}",
                 finding.code, finding.place, finding.message
             ));
@@ -45,9 +45,9 @@ pub(super) fn print_findings(report: &AuditReport) {
         if *count == MAX_FINDINGS_PER_CODE.min(total) {
             if total > MAX_FINDINGS_PER_CODE {
                 let more = total.saturating_sub(MAX_FINDINGS_PER_CODE);
-                output::say(format!("  … and {more} more; use --output json to see all"));
+                output::print_stderr(format!("  … and {more} more; use --output json to see all"));
             }
-            output::say(format!("  next: {}", finding.advice));
+            output::print_stderr(format!("  next: {}", finding.advice));
         }
     }
 }
@@ -61,7 +61,7 @@ pub(super) fn render_report(report: &AuditReport) -> String {
     let (notable, good): (Vec<_>, Vec<_>) = report.results.iter().partition(has_findings);
     let max_rows = notable.len().max(MAX_ROWS);
 
-    let ids = ShortIds::of(report.results.iter().map(|result| &result.id));
+    let ids = ShortIds::new(report.results.iter().map(|result| &result.id));
     let rows: Vec<_> = notable
         .into_iter()
         .chain(good)
@@ -72,13 +72,13 @@ pub(super) fn render_report(report: &AuditReport) -> String {
 
     if !rows.is_empty() {
         let columns = [("ID", 0), ("RESULT", 0), ("PASSED", 1), ("READ", 2), ("FINDINGS", 0)];
-        lines.push(output::table(columns, &rows));
+        lines.push(output::render_table(columns, &rows));
     }
     if hidden > 0 {
         lines.push(format!("… and {hidden} more, all valid"));
     }
 
-    lines.extend(summary_lines(report).iter().map(|line| text_wrap::hanging(line, 2)));
+    lines.extend(summary_lines(report).iter().map(|line| text_wrap::wrap_indented(line, 2)));
     lines.join("\n")
 }
 
@@ -112,10 +112,10 @@ fn result_row(result: &AuditResult, inventory_findings: &[Finding], ids: &ShortI
     codes.dedup();
 
     [
-        ids.shown(&result.id),
+        ids.abbreviate(&result.id),
         outcome.to_owned(),
         result.passed.map_or_else(|| "-".to_owned(), |level| level.to_string()),
-        output::bytes(result.bytes),
+        output::format_bytes(result.bytes),
         codes.join(", "),
     ]
 }
@@ -158,8 +158,8 @@ fn summary_lines(report: &AuditReport) -> Vec<String> {
             "snapshots: {}{pruned}; objects: {} ({}); read: {}; seed: {}",
             inventory.snapshots,
             inventory.objects,
-            output::bytes(inventory.bytes),
-            output::bytes(totals.bytes_read),
+            output::format_bytes(inventory.bytes),
+            output::format_bytes(totals.bytes_read),
             report.settings.seed,
         ),
         format!(

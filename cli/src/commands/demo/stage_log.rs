@@ -30,7 +30,7 @@ impl StageLog {
         let seconds = started_at.elapsed().as_secs_f64();
 
         if !self.quiet {
-            output::say(format!(
+            output::print_stderr(format!(
                 "{:>2}. {name:<44} {seconds:>7.2} s   {outcome}",
                 self.stages.len() + 1
             ));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use etcdr_node::{
     Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls,
 };
-use etcdr_operations::capture::{self, AgreementPolicy, Always, SaveRequest};
+use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_operations::restore as operation;
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, StoreOptions, keys};
@@ -21,7 +21,7 @@ use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::{DemoReport, RestoreReceipt};
-use etcdr_schemas::{ClusterName, Hidden, Progress, Revision};
+use etcdr_schemas::{ClusterName, NoProgress, Progress, Revision};
 
 use super::objects::generate_object;
 use super::stage_log::StageLog;
@@ -146,7 +146,7 @@ async fn query_summary(client: &Client, revision: Option<Revision>) -> Result<Ke
 /// Generates a key pair and creates a repository that is encrypted to it.
 async fn create_repository(setup: &DemoSetup) -> Result<((Repository, Identities), String)> {
     let pair = keys::generate();
-    let info = context::new_repository(vec![pair.recipient.clone()], false)?;
+    let info = context::new_repository_info(vec![pair.recipient.clone()], false)?;
     let location = Location::directory(setup.root.join("repository"));
     let repository = Repository::init(&location, &StoreOptions::default(), info).await?;
     let identities = Identities::parse(&pair.identity_file, "the demo's decryption key")?;
@@ -164,27 +164,28 @@ async fn save_snapshot(repository: &Repository, endpoint: &str) -> Result<(Manif
         stall_timeout: Duration::from_secs(30),
         seal: SealOptions::new(repository.default_recipients()?),
         signing_key: None,
-        nonce: u32::from_le_bytes(context::random()?),
+        nonce: u32::from_le_bytes(context::random_bytes()?),
         tool_version: context::VERSION.to_owned(),
         files: Vec::new(),
         trigger: None,
         pace: None,
-        agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
+        agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
-    let saved = capture::save(repository, request, &context::now, &no_progress(), &Always).await?;
+    let saved =
+        capture::save(repository, request, &context::now, &no_progress(), &AlwaysCommit).await?;
     let saved = saved.into_iter().next().context("no snapshot was saved")?;
 
     let image = &saved.manifest.image;
     let outcome = format!(
         "{} stored as {}",
-        output::bytes(image.plain_size),
-        output::bytes(image.stored_size)
+        output::format_bytes(image.plain_size),
+        output::format_bytes(image.stored_size)
     );
     Ok((saved.manifest, outcome))
 }
 
 fn no_progress() -> Arc<dyn Progress> {
-    Arc::new(Hidden)
+    Arc::new(NoProgress)
 }
 
 /// Verifies the checksums and the database structure of the stored snapshot.
@@ -193,10 +194,11 @@ async fn verify_snapshot(
     manifest: &Manifest,
     identities: &Identities,
 ) -> Result<((), String)> {
-    repository.verify_object(&manifest.image, &Hidden).await?;
+    repository.verify_object(&manifest.image, &NoProgress).await?;
     let image = repository.open_image(&manifest.image, identities).await?;
     let random = image.random();
-    let findings = context::blocking(move || check::structure(random, &Hidden)).await??.findings;
+    let findings =
+        context::run_blocking(move || check::structure(random, &NoProgress)).await??.findings;
 
     if !findings.is_empty() {
         let message = format!("the snapshot is damaged: {findings:?}");

@@ -9,18 +9,18 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use super::Args;
 use crate::failure::Result;
-use crate::files::Files;
+use crate::files::ExternalSnapshots;
 use crate::options::Global;
-use crate::shard::Outcomes;
+use crate::shard::ClusterOutcomes;
 use crate::{context, exit, output, text_wrap};
 
 /// Runs a drill for each selected cluster, and returns the most severe exit code.
 pub(super) async fn run(args: &Args, global: &Global, stop: &StopFlag) -> Result<ExitCode> {
-    let files = Files::open(global).await?;
-    let clusters = args.clusters.list(global, files.as_ref()).await?;
+    let files = ExternalSnapshots::open(global).await?;
+    let clusters = args.clusters.list_clusters(global, files.as_ref()).await?;
 
     let mut drills = Vec::new();
-    let mut outcomes = Outcomes::default();
+    let mut outcomes = ClusterOutcomes::default();
     if clusters.is_empty() && args.clusters.shard.is_none() {
         // A repository without clusters is not a success, because no backup was tested.
         outcomes.codes.push(ExitCode::NotCovered);
@@ -33,11 +33,11 @@ pub(super) async fn run(args: &Args, global: &Global, stop: &StopFlag) -> Result
                 drills.push(report);
                 outcomes.codes.push(code);
             }
-            Err(error) => outcomes.fail(cluster, error)?,
+            Err(error) => outcomes.record_failure(cluster, error)?,
         }
     }
 
-    let code = outcomes.code();
+    let code = outcomes.exit_code();
     output::print(global.output, DrillSet { drills, failures: outcomes.failures }, render_text)?;
     Ok(code)
 }
@@ -56,12 +56,17 @@ async fn drill_cluster(
     if args.clusters.shard.is_some() {
         let repository = settings.open_reports_or_empty().await?;
         let now = context::now();
-        let last = drill_reports::of_cluster(settings, &repository, cluster, 1, now).await?.newest;
-        let is_reusable =
-            |last: &DrillReport| args.repeat.counts(last.ended_at) && request.is_covered_by(last);
+        let last =
+            drill_reports::read_for_cluster(settings, &repository, cluster, 1, now).await?.newest;
+        let is_reusable = |last: &DrillReport| {
+            args.repeat.is_recent(last.ended_at) && request.is_covered_by(last)
+        };
         if let Some(last) = last.filter(is_reusable) {
             if !global.quiet {
-                output::say(format!("{cluster}: skipped, reusing the recent drill {}", last.drill));
+                output::print_stderr(format!(
+                    "{cluster}: skipped, reusing the recent drill {}",
+                    last.drill
+                ));
             }
             let code = exit_code::of_drill(last.verdict);
             return Ok((last, code));
@@ -70,17 +75,17 @@ async fn drill_cluster(
 
     let drilled = drill::run(settings, request, caller).await?;
     for notice in drilled.notices() {
-        output::notice(&notice.prefixed(format!("{cluster}: ")));
+        output::print_notice(&notice.prefixed(format!("{cluster}: ")));
     }
     if let Some(next) = &drilled.next {
-        output::say(format!(" next: {cluster}: {}", exit::capital(next)));
+        output::print_stderr(format!(" next: {cluster}: {}", exit::text_as_sentence(next)));
     }
     Ok((args.report.store_and_notify(global, drilled.report).await, drilled.code))
 }
 
 /// Renders the summary of each drill, followed by the number of clusters that passed.
 fn render_text(set: &DrillSet) -> String {
-    let lines = set.drills.iter().map(|report| text_wrap::hanging(&report.summary, 2));
+    let lines = set.drills.iter().map(|report| text_wrap::wrap_indented(&report.summary, 2));
     let passed = set.drills.iter().filter(|report| report.verdict.is_proven()).count();
     let clusters = counted(set.drills.len() + set.failures.len(), "cluster");
     let total = format!("{passed} of {clusters} passed");

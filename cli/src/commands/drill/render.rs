@@ -13,7 +13,7 @@ use crate::{details, output, text_wrap};
 
 /// Renders the verdict of a drill, followed by the details of each scenario.
 pub(super) fn render_report(report: &DrillReport) -> String {
-    let mut lines = vec![text_wrap::hanging(&report.summary, 2)];
+    let mut lines = vec![text_wrap::wrap_indented(&report.summary, 2)];
     for run in &report.scenarios {
         lines.push(String::new());
         lines.extend(render_scenario(run));
@@ -24,13 +24,13 @@ pub(super) fn render_report(report: &DrillReport) -> String {
 /// Renders the inputs, measurements and checks of one scenario.
 fn render_scenario(run: &DrillRun) -> Vec<String> {
     let labeled_line =
-        |name: &str, value: &str| text_wrap::hanging(&format!("{name:<21}{value}"), 21);
+        |name: &str, value: &str| text_wrap::wrap_indented(&format!("{name:<21}{value}"), 21);
     let etcd = run.etcd_version.as_deref().unwrap_or("not started");
     let name = format!("{}, {}, etcd {etcd}", scenario_name(run), counted(run.members, "member"));
     let mut lines = vec![labeled_line("scenario", &name)];
 
     if let Some(snapshot) = &run.snapshot {
-        let size = output::bytes(snapshot.db_size);
+        let size = output::format_bytes(snapshot.db_size);
         match &snapshot.moment {
             Some(moment) => {
                 let text = format!("{moment}, revision {}, {size}", snapshot.revision);
@@ -48,7 +48,7 @@ fn render_scenario(run: &DrillRun) -> Vec<String> {
         let steps = run.steps.iter().filter(|step| step.step <= DrillStage::Healthy);
         let steps: Vec<_> = steps.map(format_step).collect();
         let steps =
-            if details::are_shown() { format!(": {}", steps.join(", ")) } else { String::new() };
+            if details::are_enabled() { format!(": {}", steps.join(", ")) } else { String::new() };
         lines.push(labeled_line("recovery time", &format!("{rto:.1} s{steps}")));
     }
     if let Some(rpo) = run.rpo {
@@ -62,7 +62,7 @@ fn render_scenario(run: &DrillRun) -> Vec<String> {
     lines.extend(run.commands.iter().map(|command| labeled_line("command", command)));
 
     let is_listed =
-        |check: &&DrillCheck| details::are_shown() || check.outcome != DrillOutcome::Passed;
+        |check: &&DrillCheck| details::are_enabled() || check.outcome != DrillOutcome::Passed;
     let listed: Vec<_> = run.checks.iter().filter(is_listed).collect();
     let hidden = run.checks.len() - listed.len();
     if hidden > 0 {
@@ -122,7 +122,7 @@ fn render_checks(checks: &[&DrillCheck]) -> String {
         [check.name.clone(), outcome.to_owned(), text]
     };
     let rows: Vec<_> = checks.iter().copied().map(row).collect();
-    output::table([("CHECK", 0), ("RESULT", 0), ("DETAILS", 0)], &rows)
+    output::render_table([("CHECK", 0), ("RESULT", 0), ("DETAILS", 0)], &rows)
 }
 
 /// Renders a table of the injected defects, with the check that must detect each one and the
@@ -138,18 +138,20 @@ pub(super) fn render_defects(report: &DrillDefects) -> String {
         [defect.name.clone(), defect.check.clone(), outcome.to_owned(), details]
     };
     let rows: Vec<_> = report.defects.iter().map(row).collect();
-    output::table([("DEFECT", 0), ("CHECK", 0), ("RESULT", 0), ("DETAILS", 1)], &rows)
+    output::render_table([("DEFECT", 0), ("CHECK", 0), ("RESULT", 0), ("DETAILS", 1)], &rows)
 }
 
 /// Prints instructions for starting and querying the sandbox that `--keep` preserved.
 pub(super) fn print_sandbox_instructions(sandbox: &Path) {
     let dir = quote(&sandbox.display().to_string());
-    output::say(format!("sandbox kept in {}", sandbox.display()));
-    output::say(format!("    cd {dir} && sh start.sh   # runs the members until Ctrl-C"));
-    output::say(format!(
+    output::print_stderr(format!("sandbox kept in {}", sandbox.display()));
+    output::print_stderr(format!("    cd {dir} && sh start.sh   # runs the members until Ctrl-C"));
+    output::print_stderr(format!(
         "    etcdctl --endpoints unix://{}/a:2379 get --prefix /",
         sandbox.display()
     ));
-    output::say("    # if authentication is enabled, add --user root:drill");
-    output::say("    etcdr drill --clean   # removes all kept sandboxes; repeat any --sandbox");
+    output::print_stderr("    # if authentication is enabled, add --user root:drill");
+    output::print_stderr(
+        "    etcdr drill --clean   # removes all kept sandboxes; repeat any --sandbox",
+    );
 }

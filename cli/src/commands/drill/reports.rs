@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_agent::pages;
 use etcdr_agent::pages::format::{moment, seconds};
-use etcdr_operations::drill_reports::{self, KeptDrills};
+use etcdr_operations::drill_reports::{self, StoredDrills};
 use etcdr_operations::exit_code;
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
@@ -14,7 +14,7 @@ use super::render;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::short_ids::ShortIds;
 use crate::{context, files, junit, output};
 
@@ -50,8 +50,8 @@ pub(super) struct ReportFlags {
 
 impl ReportFlags {
     /// Adds the flags that override settings in the configuration file.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.path("--signing-key", "drills.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_path("--signing-key", "drills.signing_key", self.signing_key.as_deref());
     }
 
     /// Stores the report of a finished drill and calls the webhook, unless `--no-report` is set. A
@@ -68,7 +68,7 @@ impl ReportFlags {
         let repository = match global.open_reports().await {
             Ok(repository) => repository,
             Err(error) => {
-                output::notice(
+                output::print_notice(
                     &NoticeKind::DrillReportNotStored
                         .with(format!("cannot store the drill report: {error:#}")),
                 );
@@ -76,17 +76,17 @@ impl ReportFlags {
             }
         };
 
-        let random = || context::random().map_or(0, u32::from_le_bytes);
+        let random = || context::random_bytes().map_or(0, u32::from_le_bytes);
         let settings = &global.settings;
         let concluded = drill_reports::conclude(settings, &repository, report, &random).await;
-        output::notices(&concluded.notices(), false);
+        output::print_notices(&concluded.notices(), false);
         concluded.report
     }
 
     /// Writes the files requested by `--junit` and `--html`.
     pub(super) async fn write_files(&self, global: &Global, report: &DrillReport) -> Result<()> {
         if let Some(file) = &self.junit {
-            write_file(file, &junit::document(report)?)?;
+            write_file(file, &junit::render_document(report)?)?;
         }
         if let Some(file) = &self.html {
             // The page is still useful if the drill history cannot be loaded.
@@ -99,8 +99,8 @@ impl ReportFlags {
 
     /// Prints the latest trusted drill report, and returns the exit code for its verdict.
     pub(super) async fn show_last(&self, global: &Global) -> Result<ExitCode> {
-        let KeptDrills { newest, history } =
-            load_drills(global, &files::cluster(global).await?).await?;
+        let StoredDrills { newest, history } =
+            load_drills(global, &files::cluster_for_reports(global).await?).await?;
         warn_about_untrusted_reports(&history);
         let newest = newest.ok_or_else(|| no_report_error(&global.cluster.to_string()))?;
 
@@ -113,31 +113,32 @@ impl ReportFlags {
 
 /// Prints the drill history of the cluster.
 pub(super) async fn print_history(global: &Global) -> Result<ExitCode> {
-    let history = load_drills(global, &files::cluster(global).await?).await?.history;
+    let history = load_drills(global, &files::cluster_for_reports(global).await?).await?.history;
     warn_about_untrusted_reports(&history);
     output::print(global.output, history, render_history)?;
     Ok(ExitCode::Done)
 }
 
 /// Loads the drill history of `cluster` and its latest trusted report.
-async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<KeptDrills> {
+async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<StoredDrills> {
     let repository = global.open_reports().await?;
     let now = context::now();
-    let max_reports = drill_reports::MOST;
-    Ok(drill_reports::of_cluster(&global.settings, &repository, cluster, max_reports, now).await?)
+    let max_reports = drill_reports::MAX_REPORTS;
+    Ok(drill_reports::read_for_cluster(&global.settings, &repository, cluster, max_reports, now)
+        .await?)
 }
 
 /// Atomically replaces `file`, and prints its path to stderr.
 fn write_file(file: &Path, bytes: &[u8]) -> Result<()> {
     outfile::replace(file, bytes)?;
-    output::say(format!("wrote {}", file.display()));
+    output::print_stderr(format!("wrote {}", file.display()));
     Ok(())
 }
 
 /// Prints a warning for each untrusted report in `history`.
 fn warn_about_untrusted_reports(history: &DrillHistory) {
     for untrusted in &history.doubtful {
-        output::notice(&NoticeKind::DrillReportUntrusted.with(format!(
+        output::print_notice(&NoticeKind::DrillReportUntrusted.with(format!(
             "the report of drill {} is not trusted: {}",
             untrusted.drill, untrusted.reason
         )));
@@ -159,12 +160,12 @@ fn render_history(history: &DrillHistory) -> String {
         return "no drills found".to_owned();
     }
     let proven = history.drills.iter().filter_map(|drill| drill.proven.as_ref());
-    let ids = ShortIds::of(proven.map(|proven| &proven.snapshot.id));
+    let ids = ShortIds::new(proven.map(|proven| &proven.snapshot.id));
     let rows: Vec<_> = history.drills.iter().map(|drill| history_row(drill, &ids)).collect();
 
     let columns =
         [("STARTED", 0), ("RESULT", 0), ("RECOVERY TIME", 0), ("SNAPSHOT", 3), ("RUN BY", 4)];
-    let mut text = output::table(columns, &rows);
+    let mut text = output::render_table(columns, &rows);
     if history.earlier > 0 {
         text.push_str(&format!("\n… and {} more", history.earlier));
     }
@@ -183,7 +184,7 @@ fn history_row(drill: &DrillSummary, ids: &ShortIds) -> [String; 5] {
         moment(drill.started_at),
         result.to_owned(),
         proven.map_or("-".to_owned(), |proven| seconds(proven.rto_seconds)),
-        proven.map_or("-".to_owned(), |proven| ids.shown(&proven.snapshot.id)),
+        proven.map_or("-".to_owned(), |proven| ids.abbreviate(&proven.snapshot.id)),
         drill.by.clone().unwrap_or_else(|| "command line".to_owned()),
     ]
 }

@@ -12,7 +12,7 @@ use etcdr_schemas::report::inspect::{
 use etcdr_schemas::report::{InspectReport, Severity};
 
 use crate::details;
-use crate::output::{bytes, table};
+use crate::output::{format_bytes, render_table};
 
 /// The maximum number of characters shown of a key prefix.
 const MAX_PREFIX_CHARS: usize = 48;
@@ -36,7 +36,7 @@ pub(super) fn next_step(report: &InspectReport) -> Option<Message> {
 
 /// Renders the report. Meta pages, buckets and raft state are shown only with `--wide`.
 pub(super) fn render_text(report: &InspectReport) -> String {
-    let show_internals = details::are_shown();
+    let show_internals = details::are_enabled();
     let mut sections = vec![render_overview(report)];
     if show_internals {
         sections.push(render_meta_pages(&report.metas));
@@ -109,7 +109,7 @@ fn render_overview(report: &InspectReport) -> String {
     };
     rows.row(
         "type",
-        format!("{form}, {} ({} bytes){digest}", bytes(report.file_size), report.file_size),
+        format!("{form}, {} ({} bytes){digest}", format_bytes(report.file_size), report.file_size),
     );
 
     let damage = report.findings.iter().filter(|finding| finding.severity == Severity::Damage);
@@ -154,18 +154,18 @@ fn render_meta_pages(metas: &[MetaPage]) -> String {
         ("PAGES", 0),
         ("PAGE SIZE", 1),
     ];
-    table(columns, &metas.iter().map(row).collect::<Vec<_>>())
+    render_table(columns, &metas.iter().map(row).collect::<Vec<_>>())
 }
 
 fn render_space(space: &Space, show_internals: bool) -> String {
     let mut rows = FieldList::default();
-    rows.row("size", format!("{} ({} bytes)", bytes(space.size), space.size));
-    rows.row("in use", bytes(space.in_use));
+    rows.row("size", format!("{} ({} bytes)", format_bytes(space.size), space.size));
+    rows.row("in use", format_bytes(space.in_use));
     rows.row(
         "free",
-        format!("{} ({}% fragmented)", bytes(space.free), space.fragmentation_percent),
+        format!("{} ({}% fragmented)", format_bytes(space.free), space.fragmentation_percent),
     );
-    rows.row("after defrag", format!("about {}", bytes(space.defragmented)));
+    rows.row("after defrag", format!("about {}", format_bytes(space.defragmented)));
     if !show_internals {
         return rows.finish();
     }
@@ -177,7 +177,7 @@ fn render_space(space: &Space, show_internals: bool) -> String {
     if space.behind > 0 {
         rows.row(
             "trailing data",
-            format!("{} (preallocated space or the checksum)", bytes(space.behind)),
+            format!("{} (preallocated space or the checksum)", format_bytes(space.behind)),
         );
     }
     rows.finish()
@@ -189,8 +189,8 @@ fn render_buckets(buckets: &[BucketFacts]) -> String {
         [
             bucket.name.clone(),
             bucket.rows.to_string(),
-            bytes(bucket.key_bytes),
-            bytes(bucket.value_bytes),
+            format_bytes(bucket.key_bytes),
+            format_bytes(bucket.value_bytes),
             if bucket.inline { "inline".to_owned() } else { bucket.depth.to_string() },
             bucket.leaf_pages.to_string(),
             bucket.branch_pages.to_string(),
@@ -210,7 +210,7 @@ fn render_buckets(buckets: &[BucketFacts]) -> String {
         ("OVERFLOW", 3),
         ("FILL", 2),
     ];
-    table(columns, &buckets.iter().map(row).collect::<Vec<_>>())
+    render_table(columns, &buckets.iter().map(row).collect::<Vec<_>>())
 }
 
 fn render_cluster(report: &InspectReport, show_internals: bool) -> String {
@@ -282,11 +282,14 @@ fn render_keys(report: &InspectReport, keys: &KeyFacts, show_internals: bool) ->
     rows.row("compacted", compact);
 
     let about = if keys.estimated { "about " } else { "" };
-    rows.row("live keys", format!("{about}{}, {}{scope}", keys.live_keys, bytes(keys.live_bytes)));
+    rows.row(
+        "live keys",
+        format!("{about}{}, {}{scope}", keys.live_keys, format_bytes(keys.live_bytes)),
+    );
     let revision_count =
         format!("{} (including {})", keys.revisions, counted(keys.deletions, "deletion"));
-    rows.row("all revisions", format!("{revision_count}, {}{scope}", bytes(keys.bytes)));
-    rows.row("largest record", bytes(keys.largest_row));
+    rows.row("all revisions", format!("{revision_count}, {}{scope}", format_bytes(keys.bytes)));
+    rows.row("largest record", format_bytes(keys.largest_row));
     if keys.malformed > 0 {
         rows.row("MALFORMED records", keys.malformed.to_string());
     }
@@ -349,16 +352,16 @@ fn render_prefixes(prefixes: &Prefixes) -> String {
         [
             shown,
             prefix.live_keys.to_string(),
-            bytes(prefix.live_bytes),
+            format_bytes(prefix.live_bytes),
             prefix.revisions.to_string(),
-            bytes(prefix.bytes),
+            format_bytes(prefix.bytes),
         ]
     };
 
     let render_table = |title, list: &[PrefixFacts]| {
         let columns =
             [(title, 0), ("LIVE KEYS", 0), ("LIVE BYTES", 1), ("REVISIONS", 2), ("BYTES", 0)];
-        table(columns, &list.iter().map(row).collect::<Vec<_>>())
+        render_table(columns, &list.iter().map(row).collect::<Vec<_>>())
     };
 
     let mut text = render_table("PREFIX (BY BYTES)", &prefixes.by_bytes);

@@ -8,7 +8,7 @@ use etcdr_schemas::report::KeyChangeReport;
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, output};
 
 /// Who, and who vouches for it.
@@ -30,8 +30,8 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     /// Adds the given recipients to the list.
@@ -48,7 +48,7 @@ impl Args {
 
     /// Replaces the whole list with the given recipients.
     pub(super) async fn replace(self, global: &Global) -> Result<ExitCode> {
-        let change = KeyChange::to_only(&global.open_distinct().await?, &self.recipients)?;
+        let change = KeyChange::replace_all(&global.open_distinct().await?, &self.recipients)?;
         apply_change(global, &change, self.dry_run).await
     }
 }
@@ -60,7 +60,7 @@ async fn apply_change(global: &Global, change: &KeyChange, dry_run: bool) -> Res
     let report = change.carry_out(settings, &repository, context::now(), dry_run).await?;
 
     let warning = keys::change_warning(settings, &report);
-    warning.iter().for_each(output::notice);
+    warning.iter().for_each(output::print_notice);
     output::print(global.output, report, render_text)?;
     Ok(if warning.is_none() { ExitCode::Done } else { ExitCode::Warnings })
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use etcdr_operations::keys::{RotateRequest, Rotated};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{Work, exit_code, trust};
+use etcdr_operations::{OperationKind, exit_code, trust};
 use etcdr_repository::Recipients;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
@@ -13,7 +13,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, Subcommand, message}
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::shard::ClusterFlags;
 use crate::short_ids::ShortIds;
 use crate::{context, output, progress};
@@ -58,8 +58,8 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
@@ -70,7 +70,7 @@ impl Args {
         let recipients = match self.to.as_slice() {
             [] => {
                 let chosen = trust::recipients(settings, &repository, context::now()).await?;
-                chosen.notices_at(NoticeLevel::Warning).iter().for_each(output::notice);
+                chosen.notices_at(NoticeLevel::Warning).iter().for_each(output::print_notice);
                 chosen.recipients.ok_or_else(|| {
                     let what = "this repository is not encrypted";
                     CliError::usage(
@@ -86,16 +86,16 @@ impl Args {
             to => Recipients::parse_or_read(to)?,
         };
 
-        let clusters = match global.typed_cluster().filter(|_| !self.clusters.all_clusters) {
+        let clusters = match global.explicit_cluster().filter(|_| !self.clusters.all_clusters) {
             Some(cluster) => {
                 repository.require_cluster(cluster).await?;
                 vec![cluster.clone()]
             }
-            None => self.clusters.list(global, None).await?,
+            None => self.clusters.list_clusters(global, None).await?,
         };
 
-        let identities = global.identities()?;
-        let memory = Memory::of(settings);
+        let identities = global.load_identities()?;
+        let memory = Memory::from_settings(settings);
         let request = RotateRequest {
             repository: &repository,
             clusters: &clusters,
@@ -105,7 +105,7 @@ impl Args {
             signing_key: signing_key.as_ref(),
             untried: self.untried,
             memory: &memory,
-            seed: u64::from_be_bytes(context::random()?),
+            seed: u64::from_be_bytes(context::random_bytes()?),
             tool_version: context::VERSION,
         };
 
@@ -117,16 +117,16 @@ impl Args {
         let Rotated { report, failure } = request
             .run(&context::now, progress.as_ref())
             .await
-            .map_err(Failure::after(Work::Rotate))?;
+            .map_err(Failure::during(OperationKind::Rotate))?;
         let code = print_report(global, report)?;
         // After a partial failure, the report shows the completed work, but the command fails.
-        failure.map_or(Ok(code), |failure| Err(Failure::after(Work::Rotate)(failure)))
+        failure.map_or(Ok(code), |failure| Err(Failure::during(OperationKind::Rotate)(failure)))
     }
 }
 
 /// Prints the report and its notices, and returns the exit code.
 fn print_report(global: &Global, report: KeyRotateReport) -> Result<ExitCode> {
-    output::notices(&report.notices(), false);
+    output::print_notices(&report.notices(), false);
     let code = exit_code::of_rotation(&report);
     output::print(global.output, report, render_text)?;
     Ok(code)
@@ -137,27 +137,28 @@ fn render_text(report: &KeyRotateReport) -> String {
         .snapshots
         .iter()
         .flat_map(|snapshot| std::iter::once(&snapshot.id).chain(&snapshot.replaced_by));
-    let ids = ShortIds::of(all_ids);
+    let ids = ShortIds::new(all_ids);
     let rows: Vec<_> = report
         .snapshots
         .iter()
         .map(|snapshot| {
-            let new_id = snapshot.replaced_by.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
+            let new_id =
+                snapshot.replaced_by.as_ref().map_or("-".to_owned(), |id| ids.abbreviate(id));
             let reason = snapshot.reason.clone().unwrap_or_default();
             let status = outcome_label(snapshot, report.dry_run).to_owned();
-            [snapshot.cluster.to_string(), ids.shown(&snapshot.id), new_id, status, reason]
+            [snapshot.cluster.to_string(), ids.abbreviate(&snapshot.id), new_id, status, reason]
         })
         .collect();
 
     let mut text = String::new();
     if !rows.is_empty() {
         let columns = [("CLUSTER", 2), ("ID", 0), ("NEW ID", 1), ("STATUS", 0), ("REASON", 0)];
-        text = output::table(columns, &rows) + "\n\n";
+        text = output::render_table(columns, &rows) + "\n\n";
     }
 
     let outcome = if report.dry_run { RotateOutcome::Due } else { RotateOutcome::Rotated };
     let rotated = report.snapshots.iter().filter(|snapshot| snapshot.outcome == outcome);
-    let bytes = output::bytes(rotated.clone().map(|snapshot| snapshot.stored_size).sum());
+    let bytes = output::format_bytes(rotated.clone().map(|snapshot| snapshot.stored_size).sum());
     let would = if report.dry_run { "would be " } else { "" };
     let count = rotated.count();
     let current = report.current;
@@ -166,7 +167,7 @@ fn render_text(report: &KeyRotateReport) -> String {
 
     let changes = &report.changes;
     if changes.segments > 0 {
-        let bytes = output::bytes(changes.bytes);
+        let bytes = output::format_bytes(changes.bytes);
         text += &format!("\n{bytes} of archived changes {would}re-encrypted");
     }
     if changes.left > 0 {

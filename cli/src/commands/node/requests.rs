@@ -7,9 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::member::join::Others;
-use etcdr_operations::member::moment::Folding;
-use etcdr_operations::member::recover::{Prepared, Proposal, Proposing, confirmed};
+use etcdr_operations::member::join::OtherMembers;
+use etcdr_operations::member::moment::PointInTimeImport;
+use etcdr_operations::member::recover::{
+    PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
+};
 use etcdr_operations::member::{NodeFolder, Order};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
@@ -115,7 +117,7 @@ impl Request {
         let expected_phase =
             if order == Order::Leave { NodePhase::Resting } else { NodePhase::Running };
         let requested_at = context::now();
-        state_dir.order(&order)?;
+        state_dir.write_order(&order)?;
         follow_request(&state_dir, requested_at, expected_phase, &stop).await
     }
 }
@@ -135,8 +137,8 @@ fn running_member_error() -> CliError {
 
 /// Prints what a command would do, for a run without `--yes`.
 fn print_preview(preview: &str) -> Result<ExitCode> {
-    output::lines(&preview.lines().map(str::to_owned).collect::<Vec<_>>())?;
-    output::say("Nothing was changed. Add --yes to proceed.");
+    output::print_lines(&preview.lines().map(str::to_owned).collect::<Vec<_>>())?;
+    output::print_stderr("Nothing was changed. Add --yes to proceed.");
     Ok(ExitCode::Done)
 }
 
@@ -193,7 +195,7 @@ fn render_text(report: &NodeStatusReport) -> String {
         .collect();
     if !rows.is_empty() {
         let columns = [("MEMBER", 0), ("NAME", 0), ("VOTING", 1), ("CLIENT URLS", 2)];
-        lines.push(output::table(columns, &rows));
+        lines.push(output::render_table(columns, &rows));
     }
     lines.join("\n")
 }
@@ -215,15 +217,15 @@ async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<Exit
         code: ExitCode::Failed,
     };
 
-    let others = Others::ask(&connect, &endpoints, None).await;
+    let others = OtherMembers::query(&connect, &endpoints, None).await;
     let others = others.map_err(|obstacle| promotion_error(obstacle.to_string()))?;
     let Some(learner) = others.learner() else {
-        output::say("there is no learner to promote");
+        output::print_stderr("there is no learner to promote");
         return Ok(ExitCode::Done);
     };
 
     others.promote(learner).await.map_err(|obstacle| promotion_error(obstacle.to_string()))?;
-    output::say(format!("promoted {learner} to a voting member"));
+    output::print_stderr(format!("promoted {learner} to a voting member"));
     Ok(ExitCode::Done)
 }
 
@@ -242,22 +244,22 @@ async fn propose_recovery(
         code: ExitCode::NotCovered,
     })?;
 
-    let repository = global.open().await?;
-    let identities = global.identities()?;
+    let repository = global.open_repository().await?;
+    let identities = global.load_identities()?;
     // Fail early if an invalid object occupies the plan's key: it must be removed first.
-    confirmed(&repository, &global.cluster, record.cluster_id).await?;
+    read_confirmed_plan(&repository, &global.cluster, record.cluster_id).await?;
 
-    let memory = Memory::of(&global.settings);
-    let folding = Folding {
+    let memory = Memory::from_settings(&global.settings);
+    let folding = PointInTimeImport {
         settings: &global.settings,
         room: super::etcd_settings(&global.settings.config.node)
             .map_or_else(|_| state_dir.path().to_owned(), |etcd| etcd.data_dir().to_owned()),
-        nonce: u32::from_le_bytes(context::random()?),
+        nonce: u32::from_le_bytes(context::random_bytes()?),
         tool_version: context::VERSION.to_owned(),
         clock: &context::now,
         progress: progress::for_stderr(global.quiet),
     };
-    let proposing = Proposing {
+    let proposing = ProposalRequest {
         repository: &repository,
         cluster: &global.cluster,
         lost: record.cluster_id,
@@ -274,25 +276,32 @@ async fn propose_recovery(
     print_proposal(&proposal)?;
 
     if !is_confirmed {
-        output::say("The recovery has not started. Add --yes to confirm this plan.");
+        output::print_stderr("The recovery has not started. Add --yes to confirm this plan.");
         return Ok(ExitCode::Done);
     }
 
     let signing_key = global.settings.signing_key()?;
     if repository.propose_recovery(&global.cluster, &proposal.plan, signing_key.as_ref()).await? {
-        output::say("Plan confirmed. Run `etcdr node status` to follow the recovery.");
+        output::print_stderr("Plan confirmed. Run `etcdr node status` to follow the recovery.");
         return Ok(ExitCode::Done);
     }
 
     // Another plan is already confirmed. If no node could follow it, fail with advice instead.
-    if let Some(plan) = confirmed(&repository, &global.cluster, record.cluster_id).await?
+    if let Some(plan) = read_confirmed_plan(&repository, &global.cluster, record.cluster_id).await?
         && let Ok(etcd) = super::etcd_settings(&global.settings.config.node)
     {
         let cluster_and_plan = (&global.cluster, &plan);
-        Prepared::new(&repository, cluster_and_plan, &etcd, &identities, &memory, context::now())
-            .await?;
+        PreparedRestore::new(
+            &repository,
+            cluster_and_plan,
+            &etcd,
+            &identities,
+            &memory,
+            context::now(),
+        )
+        .await?;
     }
-    output::notice(
+    output::print_notice(
         &NoticeKind::NodeOtherPlan
             .with("another recovery plan was already confirmed and takes precedence"),
     );
@@ -303,12 +312,12 @@ async fn propose_recovery(
 fn print_proposal(proposal: &Proposal) -> Result<()> {
     let Proposal { plan, left_out, .. } = proposal;
     if let Some(error) = left_out {
-        output::notice(&NoticeKind::NodeChangesExcluded.with(format!(
+        output::print_notice(&NoticeKind::NodeChangesExcluded.with(format!(
             "cannot restore the changes archived after snapshot {}: {error}",
             plan.snapshot
         )));
     }
-    output::notices(&proposal.notices(), false);
+    output::print_notices(&proposal.notices(), false);
 
     let names: Vec<_> = plan.members.iter().map(|member| member.name.clone()).collect();
     let mut lines = vec![
@@ -323,7 +332,7 @@ fn print_proposal(proposal: &Proposal) -> Result<()> {
         "All writes after {} will be lost.",
         plan.snapshot.time().format("%Y-%m-%d %H:%M:%S UTC")
     ));
-    output::lines(&lines)
+    output::print_lines(&lines)
 }
 
 /// Prints the supervisor's progress on a request until it completes or stops trying.
@@ -336,22 +345,22 @@ async fn follow_request(
     let mut last_printed = None;
     while !stop.is_raised() {
         let Some(status) = state_dir.status()?.filter(is_supervisor_running) else {
-            output::say(
+            output::print_stderr(
                 "the supervisor is not running; it will process this request when it starts",
             );
             return Ok(ExitCode::Done);
         };
 
         if status.since > requested_at && last_printed.as_ref() != Some(&status) {
-            output::say(format!("{}: {}", status.phase.name(), status.why));
+            output::print_stderr(format!("{}: {}", status.phase.name(), status.why));
             if !status.next.is_empty() {
-                output::say(format!("next: {}", status.next));
+                output::print_stderr(format!("next: {}", status.next));
             }
             match status.phase {
                 phase if phase == expected_phase => return Ok(ExitCode::Done),
                 NodePhase::Running | NodePhase::Resting => return Ok(ExitCode::Failed),
                 NodePhase::Waiting => {
-                    output::say("the supervisor will retry automatically");
+                    output::print_stderr("the supervisor will retry automatically");
                     return Ok(ExitCode::Warnings);
                 }
                 _ => last_printed = Some(status),

@@ -10,21 +10,21 @@ use crate::{output, text_wrap};
 /// Prints a progress event on stderr.
 pub(super) fn print_event(event: Event<'_>) {
     match event {
-        Event::Info(text) => output::say(text),
-        Event::Waiting(what) => output::say(format!("{:10}Waiting for {what}", "")),
+        Event::Info(text) => output::print_stderr(text),
+        Event::Waiting(what) => output::print_stderr(format!("{:10}Waiting for {what}", "")),
         Event::Step(step) => {
             let seconds = step.milliseconds / 1000;
             let tenths = step.milliseconds % 1000 / 100;
-            output::say(format!("{seconds:4}.{tenths} s  {}", step.what));
+            output::print_stderr(format!("{seconds:4}.{tenths} s  {}", step.what));
         }
-        Event::Notice(notice) => output::notice(notice),
+        Event::Notice(notice) => output::print_notice(notice),
     }
 }
 
 /// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
 pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> String {
     let verdict = describe_situation(situation);
-    let mut lines = vec![text_wrap::hanging(&format!("Host {}: {verdict}", report.host), 2)];
+    let mut lines = vec![text_wrap::wrap_indented(&format!("Host {}: {verdict}", report.host), 2)];
     lines.extend(report.found.iter().map(|finding| list_item(finding)));
 
     // Skip the data directory itself, which is already listed among the findings.
@@ -47,7 +47,7 @@ pub(super) fn render_preview(report: &RecoverReport, situation: Situation) -> St
 
     lines.extend(report.comparison.iter().flat_map(comparison::render));
     for (step, number) in report.plan.iter().zip(1..) {
-        lines.push(text_wrap::hanging(&format!("{number}. {step}"), 3));
+        lines.push(text_wrap::wrap_indented(&format!("{number}. {step}"), 3));
     }
 
     lines.push(String::new());
@@ -117,7 +117,7 @@ pub(super) fn render_result(report: &RecoverReport, undo_command: Option<&str>) 
 
 /// Formats `text` as an indented list item.
 fn list_item(text: &str) -> String {
-    text_wrap::hanging(&format!("  {text}"), 4)
+    text_wrap::wrap_indented(&format!("  {text}"), 4)
 }
 
 /// Renders the instructions for each host. Commands are never wrapped, so that they can be copied.
@@ -125,7 +125,7 @@ fn render_instructions(instructions: &[RecoverInstruction]) -> Vec<String> {
     let mut lines = Vec::new();
     for RecoverInstruction { host, why, commands } in instructions {
         let host_label = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
-        lines.push(text_wrap::hanging(&format!("{host_label}{why}"), 0));
+        lines.push(text_wrap::wrap_indented(&format!("{host_label}{why}"), 0));
         if !commands.is_empty() {
             lines.push(format!("  {}", commands.join(" &&\n  ")));
         }

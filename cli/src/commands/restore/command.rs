@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use etcdr_restore_engine::quote;
-use etcdr_restore_engine::stream::Source;
-use etcdr_schemas::config::FILES;
+use etcdr_restore_engine::stream::RestoreSource;
+use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 
-use crate::context::absolute;
+use crate::context::absolute_path;
 use crate::failure::Result;
-use crate::options::{Global, is_reusable};
+use crate::options::{Global, is_reusable_key_file};
 
 /// Returns an `etcdr restore` command that restores the same source on another host.
 ///
@@ -16,7 +16,7 @@ use crate::options::{Global, is_reusable};
 /// flags, because the other host may have a different environment.
 pub(super) fn portable_command(
     file: Option<&Path>,
-    source: &Source,
+    source: &RestoreSource,
     global: &Global,
 ) -> Result<String> {
     if let Some(file) = file {
@@ -34,7 +34,8 @@ pub(super) fn portable_command(
     for identity in &config.restore.identities {
         // A decryption key from a pipe or the environment has no path that can be reused.
         let file = Path::new(identity);
-        let file = if is_reusable(file) { quote_path(file)? } else { "IDENTITY-FILE".to_owned() };
+        let file =
+            if is_reusable_key_file(file) { quote_path(file)? } else { "IDENTITY-FILE".to_owned() };
         words.push(format!("--identity {file}"));
     }
     for (flag, file) in [
@@ -50,8 +51,8 @@ pub(super) fn portable_command(
 
 /// Quotes a repository location for the shell, and makes it absolute if it is a local directory.
 fn quote_location(text: &str) -> Result<String> {
-    if let Some(url) = text.strip_prefix(FILES) {
-        return Ok(format!("{FILES}{}", quote_location(url)?));
+    if let Some(url) = text.strip_prefix(EXTERNAL_URL_PREFIX) {
+        return Ok(format!("{EXTERNAL_URL_PREFIX}{}", quote_location(url)?));
     }
 
     let relative = text.strip_prefix("file:").filter(|rest| !rest.starts_with("//"));
@@ -63,7 +64,7 @@ fn quote_location(text: &str) -> Result<String> {
 
 /// Returns the absolute form of `path`, quoted for the shell.
 fn quote_path(path: &Path) -> Result<String> {
-    Ok(quote(&absolute(path)?.display().to_string()))
+    Ok(quote(&absolute_path(path)?.display().to_string()))
 }
 
 #[cfg(test)]

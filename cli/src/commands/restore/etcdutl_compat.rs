@@ -99,7 +99,7 @@ impl Args {
                 error.downcast_ref()
         {
             // Scripts written for etcd's tools match on this exact wording.
-            output::say(format!("Error: expected sha256 {expected}, got {actual}"));
+            output::print_stderr(format!("Error: expected sha256 {expected}, got {actual}"));
         }
         restored
     }

@@ -17,7 +17,7 @@ use crate::{context, details, output, table, text_wrap};
 pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
     let mut lines = vec![render_source_line("restore", plan, context::now())];
     lines.extend(render_cluster_details(plan));
-    lines.push(format!("disk space    {} per member", output::bytes(plan.bytes_per_member)));
+    lines.push(format!("disk space    {} per member", output::format_bytes(plan.bytes_per_member)));
     if plan.rebuild.is_some() {
         lines
             .push("              plus a second copy of the database during the rebuild".to_owned());
@@ -26,15 +26,15 @@ pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
         lines.push(labeled_line("existing data", "would be moved aside (--replace)"));
     }
 
-    if details::are_shown() {
+    if details::are_enabled() {
         lines.push("steps".to_owned());
         for (index, step) in plan.steps.iter().enumerate() {
-            lines.push(text_wrap::hanging(&format!("  {}. {step}", index + 1), 5));
+            lines.push(text_wrap::wrap_indented(&format!("  {}. {step}", index + 1), 5));
         }
     }
 
     lines.extend(render_member_commands(&plan.member_commands));
-    let is_full_output = table::width().is_none();
+    let is_full_output = table::max_width().is_none();
     lines.extend(if is_full_output {
         render_checklist(&plan.checklist)
     } else {
@@ -42,7 +42,7 @@ pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
     });
     lines.extend(plan.comparison.iter().flat_map(comparison::render));
 
-    let hint = if details::are_shown() { "" } else { " Add --wide to see every step." };
+    let hint = if details::are_enabled() { "" } else { " Add --wide to see every step." };
     lines.push(format!("Dry run: nothing was changed.{hint}"));
     lines.join("\n")
 }
@@ -53,7 +53,7 @@ pub(super) fn render_plan(plan: &RestorePlan, replaces: bool) -> String {
 /// everything.
 pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     let plan = &receipt.plan;
-    let is_full_output = table::width().is_none();
+    let is_full_output = table::max_width().is_none();
     let mut lines = vec![render_source_line("restored", plan, receipt.finished_at)];
     lines.extend(if is_full_output {
         render_cluster_details(plan)
@@ -62,7 +62,7 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     });
     let hash = receipt.hash_kv;
     lines.push(format!("HashKV        {} at revision {}", hash.hash, hash.revision));
-    if details::are_shown() {
+    if details::are_enabled() {
         lines.push(format!("live keys     {}", receipt.live_keys));
         lines.extend(receipt.changes.iter().map(|change| labeled_line("changed", change)));
     }
@@ -81,7 +81,10 @@ pub(super) fn render_receipt(receipt: &RestoreReceipt) -> String {
     let is_simple_restore = plan.members.len() == 1 && plan.checklist.is_empty();
     let shows_start = is_full_output || is_simple_restore;
     if shows_start {
-        lines.push(text_wrap::hanging(&format!("{} start etcd:", start_prerequisites(plan)), 0));
+        lines.push(text_wrap::wrap_indented(
+            &format!("{} start etcd:", start_prerequisites(plan)),
+            0,
+        ));
         lines.extend(receipt.start_commands.iter().map(|command| format!("  {command}")));
         let describe = |placeholder: &Placeholder| {
             format!("  {:<15} {}", placeholder.word, placeholder.meaning)
@@ -141,7 +144,7 @@ fn next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
     };
 
     let first_data_dir = plan.members.iter().find_map(|member| member.data_dir.as_deref());
-    text_wrap::labelled(&format!(
+    text_wrap::wrap_labeled(&format!(
         "next: {step}. All steps, notes and commands are in {}.etcdr-receipt.txt",
         first_data_dir.unwrap_or_default()
     ))
@@ -182,7 +185,7 @@ fn render_checklist(steps: &[CheckStep]) -> Vec<String> {
     }
     for (number, step) in (1..).zip(steps) {
         lines.push(format!("  {number}. {}", step.title));
-        lines.push(text_wrap::hanging(&format!("     {}", step.why), 5));
+        lines.push(text_wrap::wrap_indented(&format!("     {}", step.why), 5));
         lines.extend(step.commands.iter().map(|command| format!("       {command}")));
     }
     lines
@@ -202,7 +205,7 @@ fn render_cluster_details(plan: &RestorePlan) -> Vec<String> {
     ];
     if let Some(bump) = &plan.bump {
         let reason =
-            if details::are_shown() { format!(" ({})", bump.reason) } else { String::new() };
+            if details::are_enabled() { format!(" ({})", bump.reason) } else { String::new() };
         let from = plan.revision;
         let to = bump.to;
         let text = format!("{from} -> {to}, bumped so that clients do not miss updates{reason}");
@@ -214,7 +217,7 @@ fn render_cluster_details(plan: &RestorePlan) -> Vec<String> {
 
 /// Formats a line of a plan or receipt, with the value aligned after its label.
 fn labeled_line(label: &str, value: &str) -> String {
-    text_wrap::hanging(&format!("{label:<14}{value}"), 14)
+    text_wrap::wrap_indented(&format!("{label:<14}{value}"), 14)
 }
 
 fn render_member(member: &PlannedMember) -> String {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use etcdr_operations::salvage::ReplayOptions;
 use etcdr_restore_engine::quote;
 
-use crate::context::absolute;
+use crate::context::absolute_path;
 use crate::failure::Result;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -53,7 +53,7 @@ impl ReplayFlags {
 
         let mut flags = String::new();
         if let Some(wal) = &options.wal {
-            flags += &format!(" --replay {}", quote(&absolute(wal)?.display().to_string()));
+            flags += &format!(" --replay {}", quote(&absolute_path(wal)?.display().to_string()));
         }
         if options.allow_data_loss {
             flags += " --allow-data-loss";

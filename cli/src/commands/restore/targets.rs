@@ -9,8 +9,8 @@ use etcdr_restore_engine::plan::Target;
 use etcdr_restore_engine::restore::old_member;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use crate::commands::agent::machine_name;
-use crate::context::{self, absolute};
+use crate::commands::agent::host_name;
+use crate::context::{self, absolute_path};
 use crate::exit::CliError;
 use crate::failure::Result;
 
@@ -70,7 +70,7 @@ impl TargetFlags {
     pub(super) fn first_dir(&self) -> Result<PathBuf> {
         let dir =
             self.data_dir.as_ref().or(self.all_members.as_ref()).ok_or_else(no_target_error)?;
-        absolute(dir)
+        absolute_path(dir)
     }
 
     /// Determines the new cluster and the members to write.
@@ -84,12 +84,12 @@ impl TargetFlags {
     ) -> Result<Members> {
         if let (Some(root), Some(cluster)) = (&self.all_members, &self.initial_cluster) {
             let cluster = InitialCluster::parse(cluster)?;
-            let targets = targets_for_all_members(&absolute(root)?, &cluster);
+            let targets = targets_for_all_members(&absolute_path(root)?, &cluster);
             return Ok(Members { cluster, targets, note: None });
         }
 
-        let data_dir = absolute(self.data_dir.as_deref().ok_or_else(no_target_error)?)?;
-        let wal_dir = self.wal_dir.as_deref().map(absolute).transpose()?;
+        let data_dir = absolute_path(self.data_dir.as_deref().ok_or_else(no_target_error)?)?;
+        let wal_dir = self.wal_dir.as_deref().map(absolute_path).transpose()?;
         let specified_cluster =
             self.initial_cluster.as_deref().map(InitialCluster::parse).transpose()?;
 
@@ -133,7 +133,7 @@ impl TargetFlags {
         let has_matching_name = |member: &&FormerMember| {
             !member.name.is_empty() && self.name.as_ref().is_none_or(|name| *name == member.name)
         };
-        let host_name = machine_name();
+        let host_name = host_name();
         let is_on_this_host = |member: &&FormerMember| {
             member.peer_urls.iter().any(|url| this_host::has_url(&host_name, url))
         };

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::{Work, prune};
+use etcdr_operations::{OperationKind, prune};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
@@ -12,7 +12,7 @@ use crate::commands::prune::action_label;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, output, resolve};
 
 /// Delete specific snapshots
@@ -43,15 +43,15 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let repository = global.open_distinct().await?.with_signer(global.settings.signing_key()?);
         let mut ids = Vec::new();
         for name in &self.names {
-            let (id, _) = resolve::snapshot_in(global, &repository, name).await?;
+            let (id, _) = resolve::find_snapshot_in(global, &repository, name).await?;
             if !ids.contains(&id) {
                 ids.push(id);
             }
@@ -69,12 +69,12 @@ impl Args {
         let report =
             prune::delete_and_forget(&global.settings, &repository, cluster, &ids, self.force, now)
                 .await
-                .map_err(Failure::after(Work::Delete))?;
+                .map_err(Failure::during(OperationKind::Delete))?;
 
-        output::notices(&report.notices(), false);
+        output::print_notices(&report.notices(), false);
         let is_deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
         if report.snapshots.iter().any(|snapshot| is_deleted(snapshot.outcome)) && !global.quiet {
-            output::say(format!(
+            output::print_stderr(format!(
                 "cluster {cluster} has {} left; `etcdr prune` removes the data of deleted \
                  snapshots after the grace period",
                 counted(report.left, "snapshot")

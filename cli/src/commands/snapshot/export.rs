@@ -14,7 +14,7 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ExportReport;
 
-use crate::context::blocking;
+use crate::context::run_blocking;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
@@ -57,9 +57,11 @@ impl Args {
                 let lookup = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY);
                 let selected = lookup.select(&self.name).await?;
                 match Self::export_host_files(&selected.global, &selected.value, directory).await {
-                    Ok(ExitCode::Done) => Ok(selected.code()),
+                    Ok(ExitCode::Done) => Ok(selected.exit_code()),
                     Ok(code) => Ok(code),
-                    Err(error) => Err(replicas::advised(&selected.global, &self.name, error).await),
+                    Err(error) => {
+                        Err(replicas::with_replica_hint(&selected.global, &self.name, error).await)
+                    }
                 }
             }
             (None, None) => Err(CliError::usage(
@@ -76,8 +78,8 @@ impl Args {
         name: &SnapshotName,
         directory: &Path,
     ) -> Result<ExitCode> {
-        let repository = global.open().await?;
-        let (id, code) = resolve::snapshot_in(global, &repository, name).await?;
+        let repository = global.open_repository().await?;
+        let (id, code) = resolve::find_snapshot_in(global, &repository, name).await?;
         let manifest = repository.manifest(&global.cluster, &id).await?.manifest;
 
         let tarball = manifest.files.as_ref().ok_or_else(|| CliError {
@@ -88,7 +90,7 @@ impl Args {
             code: ExitCode::NotCovered,
         })?;
 
-        let files = repository.host_files(&manifest, &global.identities()?).await?;
+        let files = repository.host_files(&manifest, &global.load_identities()?).await?;
         host_files::export(&files, directory).map_err(|error| CliError {
             what: format!("cannot write {}: {error}", directory.display()),
             safe: "No existing files were overwritten.".into(),
@@ -132,17 +134,17 @@ impl Args {
 
         // A point in time is built at the destination, so that it need not be copied.
         let create_file =
-            || if to_stdout { scratch::temporary() } else { Ok(OutFile::create(path)?) };
+            || if to_stdout { scratch::file_in_temp_dir() } else { Ok(OutFile::create(path)?) };
         let lookup = Lookup::new(global, self.moment);
         let resolved = lookup.build(&Reference::Name(self.name.clone()), &create_file).await?;
-        let code = resolved.code();
+        let code = resolved.exit_code();
 
         let progress = &lookup.resolver.progress;
         let (exported, revision) = match resolved.value {
             Source::Snapshot(open, StoredSnapshot { id, .. }) => {
                 let repository = &open.repository;
                 let cluster = &global.cluster;
-                let identities = global.identities()?;
+                let identities = global.load_identities()?;
                 let result = export::snapshot(
                     repository,
                     cluster,
@@ -156,9 +158,12 @@ impl Args {
                 match result {
                     Ok(exported) => (exported, None),
                     Err(error) => {
-                        return Err(
-                            replicas::advised(&resolved.global, &self.name, error.into()).await
-                        );
+                        return Err(replicas::with_replica_hint(
+                            &resolved.global,
+                            &self.name,
+                            error.into(),
+                        )
+                        .await);
                     }
                 }
             }
@@ -186,12 +191,13 @@ impl Args {
 /// Finalizes the database built for a point in time, and keeps the file or copies it to stdout.
 async fn finish_point_in_time(built: BuiltMoment, to_stdout: bool) -> Result<Exported> {
     let BuiltMoment { found, mut written, .. } = built;
-    let sha256 = written.seal().await?;
+    let sha256 = written.append_checksum().await?;
     let exported = Exported { id: found.base, size: written.size, sha256 };
 
     if to_stdout {
         let path = written.path();
-        blocking(move || std::io::copy(&mut File::open(path)?, &mut output::stdout())).await??;
+        run_blocking(move || std::io::copy(&mut File::open(path)?, &mut output::stdout()))
+            .await??;
     } else {
         written.keep()?;
     }

@@ -59,7 +59,7 @@ impl Args {
         let is_table = global.output == OutputFormat::Table && !self.decode;
         let values = if is_table { Values::Single } else { Values::All };
         let search = get::read(keys.source, selector, values).await?;
-        name_cache::note_kinds(global, search.custom_kinds());
+        name_cache::record_kinds(global, search.custom_kinds());
 
         let Some((key, version)) = search.keys.first_key_value() else {
             return Err(objects::not_found_error(&self.from, &search).into());
@@ -81,7 +81,11 @@ impl Args {
         if values == Values::Single && search.selector.is_single() && search.keys.len() == 1 {
             write_raw_value(&key_text(key), version, global.quiet)?;
         } else {
-            let keys = search.keys.into_iter().map(|(key, version)| version.stored(&key)).collect();
+            let keys = search
+                .keys
+                .into_iter()
+                .map(|(key, version)| version.into_stored_key(&key))
+                .collect();
             output::print(
                 global.output,
                 StoredKeysReport { subject: self.from, keys },
@@ -116,13 +120,13 @@ fn write_raw_value(
     }
 
     if !quiet {
-        let size = output::bytes(value.len() as u64);
+        let size = output::format_bytes(value.len() as u64);
         let lease_note = if *lease != 0 {
             "; its lease is not restored if you write the value back"
         } else {
             ""
         };
-        output::notice(
+        output::print_notice(
             &NoticeKind::GetKey.with(format!("{key} at revision {}: {size}{lease_note}", at.main)),
         );
     }
@@ -133,9 +137,8 @@ fn write_raw_value(
 }
 
 fn render_text(report: &StoredKeysReport) -> String {
-    let rows = report
-        .keys
-        .iter()
-        .map(|key| [format!("@r{}", key.revision), output::bytes(key.size), key.key.clone()]);
-    output::table([("CHANGED", 0), ("SIZE", 1), ("KEY", 0)], &rows.collect::<Vec<_>>())
+    let rows = report.keys.iter().map(|key| {
+        [format!("@r{}", key.revision), output::format_bytes(key.size), key.key.clone()]
+    });
+    output::render_table([("CHANGED", 0), ("SIZE", 1), ("KEY", 0)], &rows.collect::<Vec<_>>())
 }

@@ -1,7 +1,7 @@
 //! `etcdr snapshot hold`: holds a snapshot, or releases it.
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_operations::archive::{self, Held};
+use etcdr_operations::archive::{self, HoldEntry};
 use etcdr_operations::holds::{Release, Target};
 use etcdr_operations::resolve::{Reference, Source};
 use etcdr_repository::SnapshotName;
@@ -54,8 +54,11 @@ const MAX_REASON_CHARS: usize = 1_000;
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let repository =
-            if self.release { global.open_distinct().await? } else { global.open().await? };
+        let repository = if self.release {
+            global.open_distinct().await?
+        } else {
+            global.open_repository().await?
+        };
         let cluster = &global.cluster;
 
         let lookup = Lookup::in_one_repository(global, self.moment);
@@ -116,7 +119,7 @@ impl Args {
                 describe_holds(matching.iter())
             )
         };
-        output::notice(
+        output::print_notice(
             &NoticeKind::CommandNoChange.with(format!("nothing was changed: {explanation}")),
         );
         Ok((target.stored_hold(&holds, now).await?, ExitCode::Warnings))
@@ -144,8 +147,8 @@ impl Args {
 }
 
 /// Formats each hold as the arguments that would select it for `--release`.
-fn describe_holds<'a>(holds: impl Iterator<Item = &'a Held>) -> String {
-    let describe = |hold: &Held| {
+fn describe_holds<'a>(holds: impl Iterator<Item = &'a HoldEntry>) -> String {
+    let describe = |hold: &HoldEntry| {
         let by = hold.by.as_ref().map(|by| format!(" --by {by}")).unwrap_or_default();
         match hold.last {
             Some(last) => format!("@r{last}{by}"),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::{Work, files, trust};
+use etcdr_operations::{OperationKind, files, trust};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Repository, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
@@ -15,7 +15,7 @@ use super::save::{StoringFlags, add_key_notices, report_saved};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, progress, times};
 
 /// Import a snapshot file or a copy of member/snap/db
@@ -50,13 +50,13 @@ fn parse_taken_at(text: &str) -> Result<TakenAtFlag, String> {
     if text == "unknown" {
         return Ok(TakenAtFlag::Unknown);
     }
-    times::time(text).map(TakenAtFlag::Time).map_err(|cause| format!("{cause}, or `unknown`"))
+    times::parse_time(text).map(TakenAtFlag::Time).map_err(|cause| format!("{cause}, or `unknown`"))
 }
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.storing.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.storing.add_overrides(overrides);
     }
 
     /// Returns the time of the snapshot, from `--taken-at` or else the file's name or modification
@@ -79,7 +79,7 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let repository = global.open().await?;
+        let repository = global.open_repository().await?;
         let label = self.file.display().to_string();
         import_file(global, &repository, &self.file, label, self.taken_at()?, &stop).await
     }
@@ -103,16 +103,16 @@ pub(in crate::commands) async fn import_file(
         label,
         seal: global.settings.seal(chosen.recipients.clone()),
         signing_key,
-        nonce: u32::from_le_bytes(context::random()?),
+        nonce: u32::from_le_bytes(context::random_bytes()?),
         tool_version: context::VERSION.to_owned(),
         taken_at,
     };
 
-    let identities = unpack::identities_for(file, || global.identities())?;
+    let identities = unpack::identities_for(file, || global.load_identities())?;
     let chunks = stop.guard(unpack::open_with(file, &identities)?);
     let progress = progress::for_stderr(global.quiet);
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
-    let mut saved = saved.await.map_err(Failure::after(Work::Save))?;
+    let mut saved = saved.await.map_err(Failure::during(OperationKind::Save))?;
 
     saved.add_notices(v2_keys_beside(file));
     add_key_notices(global, Some(&mut saved), chosen).await;

@@ -8,7 +8,7 @@ use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, Sna
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 
 use crate::failure::Result;
-use crate::files::Files;
+use crate::files::ExternalSnapshots;
 use crate::options::Global;
 use crate::short_ids::ShortIds;
 use crate::{context, name_cache, output};
@@ -30,15 +30,15 @@ pub(in crate::commands) struct Args {}
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        if let Some(files) = Files::open(global).await? {
+        if let Some(files) = ExternalSnapshots::open(global).await? {
             return list_external_snapshots(global, &files).await;
         }
 
-        let mut repository = global.open().await?;
-        if let Some(cache) = context::cache() {
+        let mut repository = global.open_repository().await?;
+        if let Some(cache) = context::cache_dir() {
             repository = repository.with_cache(&cache);
         }
-        let memory = Memory::of(&global.settings);
+        let memory = Memory::from_settings(&global.settings);
         let now = context::now();
         let cluster = &global.cluster;
         let drill_keys = global.settings.drill_public_keys()?;
@@ -47,28 +47,28 @@ impl Args {
         let notes = listed.notices();
         let Listed { mut list, missing, .. } = listed;
 
-        name_cache::note_snapshots(
+        name_cache::record_snapshots(
             global,
             list.snapshots.iter().map(|snapshot| snapshot.id).collect(),
         );
-        let verified_ids = verify::found_good(&global.settings);
+        let verified_ids = verify::verified_snapshots(&global.settings);
         for snapshot in &mut list.snapshots {
             snapshot.verified |= verified_ids.contains(&snapshot.id);
         }
 
-        missing.iter().for_each(|snapshot| output::notice(&snapshot.notice()));
+        missing.iter().for_each(|snapshot| output::print_notice(&snapshot.notice()));
         for unusable in &list.unusable {
-            output::notice(
+            output::print_notice(
                 &NoticeKind::ManifestUnusable
                     .with(format!("{}: {}", unusable.key, unusable.reason)),
             );
         }
-        notes.iter().for_each(output::notice);
-        output::notices(&listing_notes(&list), global.quiet);
+        notes.iter().for_each(output::print_notice);
+        output::print_notices(&listing_notes(&list), global.quiet);
         if list.snapshots.is_empty() && !global.quiet {
             let cluster = &list.cluster;
             let location = repository.location();
-            output::say(format!("no snapshots found for cluster {cluster} in {location}"));
+            output::print_stderr(format!("no snapshots found for cluster {cluster} in {location}"));
         }
 
         let is_intact = list.unusable.is_empty() && missing.is_empty();
@@ -106,15 +106,15 @@ fn listing_notes(list: &SnapshotList) -> Vec<Notice> {
 }
 
 fn render_text(list: &SnapshotList) -> String {
-    let ids = ShortIds::of(list.snapshots.iter().map(|snapshot| &snapshot.id));
+    let ids = ShortIds::new(list.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = list.snapshots.iter().map(|snapshot| {
         let taken = snapshot.taken_at.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
         [
-            ids.shown(&snapshot.id),
+            ids.abbreviate(&snapshot.id),
             taken.unwrap_or_else(|| "unknown".to_owned()),
             snapshot.revision.to_string(),
-            output::bytes(snapshot.plain_size),
-            output::bytes(snapshot.stored_size),
+            output::format_bytes(snapshot.plain_size),
+            output::format_bytes(snapshot.stored_size),
             snapshot.server_version.clone().unwrap_or_else(|| "-".into()),
             render_remarks(snapshot),
         ]
@@ -129,7 +129,7 @@ fn render_text(list: &SnapshotList) -> String {
         ("ETCD", 4),
         ("REMARKS", 0),
     ];
-    output::table(columns, &rows.collect::<Vec<_>>())
+    output::render_table(columns, &rows.collect::<Vec<_>>())
 }
 
 /// Returns the text of a snapshot's REMARKS column.
@@ -156,8 +156,11 @@ fn render_remarks(snapshot: &SnapshotSummary) -> String {
 // External snapshots: files written by other tools.
 
 /// Prints the external snapshots of the cluster.
-async fn list_external_snapshots(global: &Global, files: &Files<'_>) -> Result<ExitCode> {
-    let mut listing = files.of(&global.cluster).await?;
+async fn list_external_snapshots(
+    global: &Global,
+    files: &ExternalSnapshots<'_>,
+) -> Result<ExitCode> {
+    let mut listing = files.list_cluster(&global.cluster).await?;
     clusters::mark_files(&global.settings, &mut listing, context::now()).await?;
 
     let unusable = listing.complete().filter_map(|file| file.check().err());
@@ -181,7 +184,7 @@ async fn list_external_snapshots(global: &Global, files: &Files<'_>) -> Result<E
                 .with(format!("{} not listed", counted(listing.older, "older file"))),
         );
     }
-    output::notices(&notes, global.quiet);
+    output::print_notices(&notes, global.quiet);
     notes.extend(files.repository.notices());
 
     let report = FileList {
@@ -207,7 +210,7 @@ fn render_files(list: &FileList) -> String {
         ("FILE", 0),
         ("REMARKS", 0),
     ];
-    output::table(columns, &list.files.iter().map(file_row).collect::<Vec<_>>())
+    output::render_table(columns, &list.files.iter().map(file_row).collect::<Vec<_>>())
 }
 
 fn file_row(file: &SnapshotFile) -> [String; 7] {
@@ -223,7 +226,7 @@ fn file_row(file: &SnapshotFile) -> [String; 7] {
         file.taken_at
             .map_or("unknown".to_owned(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string()),
         file.time_from.map_or("-", |source| source.name()).to_owned(),
-        output::bytes(file.size),
+        output::format_bytes(file.size),
         file.form.clone(),
         file.name.clone(),
         remark.to_owned(),

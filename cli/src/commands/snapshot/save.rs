@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use etcdr_operations::capture::{self, Always, SaveRequest, Saved, Tries};
+use etcdr_operations::capture::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest};
 use etcdr_operations::key_pairs;
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::trust::{self, Chosen};
-use etcdr_operations::{Error, Work};
+use etcdr_operations::trust::{self, RecipientChoice};
+use etcdr_operations::{Error, OperationKind};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::AgreementKind;
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
@@ -23,7 +23,7 @@ use crate::commands::status::AgentFiles;
 use crate::exit::CliError;
 use crate::failure::{Context as _, Failure, Result};
 use crate::options::{EtcdFlags, Global};
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::{context, output, progress};
 
 /// Take a snapshot of a running cluster
@@ -99,9 +99,9 @@ pub(in crate::commands) struct StoringFlags {
 
 impl StoringFlags {
     /// Adds the storage flags to the configuration overrides.
-    pub(in crate::commands) fn layer(&self, overrides: &mut Layers) {
-        overrides.list("--recipient", "repository.recipients", &self.recipient);
-        overrides.path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
+    pub(in crate::commands) fn add_overrides(&self, overrides: &mut Overrides) {
+        overrides.set_list("--recipient", "repository.recipients", &self.recipient);
+        overrides.set_path("--signing-key", "repository.signing_key", self.signing_key.as_deref());
         let level = self.compression_level;
         overrides.set("--compression-level", "repository.compression_level", level);
     }
@@ -109,20 +109,23 @@ impl StoringFlags {
 
 impl Args {
     /// Returns `true` if this process takes the snapshot itself, rather than through an agent.
-    pub(in crate::commands) const fn captures(&self) -> bool {
+    pub(in crate::commands) const fn takes_snapshot_locally(&self) -> bool {
         self.agent.is_none()
     }
 
     /// Rejects flags that would have no effect when saving to a plain file.
-    pub(in crate::commands) fn refuse_ignored(&self, matches: &ArgMatches) -> Result<(), CliError> {
-        self.file.as_ref().map_or(Ok(()), |_| plain_file::refuse_ignored(matches))
+    pub(in crate::commands) fn reject_ignored_flags(
+        &self,
+        matches: &ArgMatches,
+    ) -> Result<(), CliError> {
+        self.file.as_ref().map_or(Ok(()), |_| plain_file::reject_ignored_flags(matches))
     }
 
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.etcd.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.etcd.add_overrides(overrides);
         if self.file.is_none() {
-            self.storing.layer(overrides);
+            self.storing.add_overrides(overrides);
         }
         overrides.set("--rate-limit", "capture.rate_limit", self.rate_limit);
     }
@@ -137,27 +140,29 @@ impl Args {
             return plain_file::save(global, file).await;
         }
 
-        let repository = Arc::new(global.open().await?);
+        let repository = Arc::new(global.open_repository().await?);
         let is_signed = global.settings.config.repository.signing_key.is_some();
         let config = &global.settings.config.capture;
         let agreement = self.agreement.map(AgreementKind::from);
-        let mut tries = Tries::of(config);
+        let mut tries = RetryBudget::new(config);
 
         let mut saved = loop {
             let error = match save_once(&repository, global, agreement).await? {
                 Ok(saved) => break saved,
                 Err(error) if !capture::may_retry(&error) => {
-                    return Err(Failure::after(Work::Save)(error));
+                    return Err(Failure::during(OperationKind::Save)(error));
                 }
                 Err(error) => error,
             };
 
-            let random = u32::from_le_bytes(context::random()?);
-            let Some(delay) = tries.again(random) else {
-                return Err(Failure::after(Work::Save)(error));
+            let random = u32::from_le_bytes(context::random_bytes()?);
+            let Some(delay) = tries.next_delay(random) else {
+                return Err(Failure::during(OperationKind::Save)(error));
             };
             let delay_text = Span(delay);
-            output::say(format!("cannot take a snapshot: {error}; retrying in {delay_text}"));
+            output::print_stderr(format!(
+                "cannot take a snapshot: {error}; retrying in {delay_text}"
+            ));
             tokio::time::sleep(delay).await;
         };
 
@@ -196,12 +201,12 @@ pub(in crate::commands) async fn save_once(
     repository: &Arc<Repository>,
     global: &Global,
     agreement: Option<AgreementKind>,
-) -> Result<Result<Vec<Saved>, Error>> {
-    let nonce = u32::from_le_bytes(context::random()?);
+) -> Result<Result<Vec<SaveOutcome>, Error>> {
+    let nonce = u32::from_le_bytes(context::random_bytes()?);
     let chosen = trust::recipients(&global.settings, repository, context::now()).await;
-    let chosen = chosen.map_err(Failure::after(Work::Save))?;
+    let chosen = chosen.map_err(Failure::during(OperationKind::Save))?;
     let request = build_request(global, agreement, nonce, chosen.recipients.clone())
-        .map_err(Failure::after(Work::Save))?;
+        .map_err(Failure::during(OperationKind::Save))?;
 
     let progress = progress::for_stderr(global.quiet);
     // Run on a worker thread, like the etcd connection. The main thread would have to be woken for
@@ -209,7 +214,7 @@ pub(in crate::commands) async fn save_once(
     let mut tasks = JoinSet::new();
     let repository = Arc::clone(repository);
     tasks.spawn(async move {
-        capture::save(&repository, request, &context::now, &progress, &Always).await
+        capture::save(&repository, request, &context::now, &progress, &AlwaysCommit).await
     });
 
     let saved = tasks
@@ -221,7 +226,7 @@ pub(in crate::commands) async fn save_once(
     Ok(match saved {
         Ok(mut saved) => {
             let manifests = saved.iter().map(|snapshot| &snapshot.manifest);
-            Memory::of(&global.settings).saved(manifests, context::now());
+            Memory::from_settings(&global.settings).saved(manifests, context::now());
             add_key_notices(global, saved.first_mut(), chosen).await;
             Ok(saved)
         }
@@ -231,7 +236,11 @@ pub(in crate::commands) async fn save_once(
 
 /// Adds notices to a saved snapshot about its recipients, and about misconfigured keys that would
 /// prevent a restore.
-pub(super) async fn add_key_notices(global: &Global, saved: Option<&mut Saved>, chosen: Chosen) {
+pub(super) async fn add_key_notices(
+    global: &Global,
+    saved: Option<&mut SaveOutcome>,
+    chosen: RecipientChoice,
+) {
     let Some(saved) = saved else { return };
     let faults = key_pairs::faults(&global.settings, chosen.recipients.as_ref()).await;
     saved.add_notices(faults.iter().map(key_pairs::KeyFault::notice));
@@ -255,7 +264,7 @@ fn build_request(
 ///
 /// There are several only if the members hold different data and there is no majority. In that case
 /// the report describes the first snapshot, and its warnings name the others.
-fn report_all_saved(global: &Global, saved: Vec<Saved>, is_signed: bool) -> Result<ExitCode> {
+fn report_all_saved(global: &Global, saved: Vec<SaveOutcome>, is_signed: bool) -> Result<ExitCode> {
     let mut saved = saved.into_iter();
     let mut first = saved.next().context("no snapshot was saved, but no error was reported")?;
     first.add_notices(saved.map(|other| {
@@ -286,26 +295,30 @@ async fn save_with_agent(address: &str, files: &AgentFiles, global: &Global) -> 
     let is_signed = saved.snapshots.iter().any(|(_, is_signed)| *is_signed);
     let mut warnings = saved.notices();
     let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
-        Saved::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
+        SaveOutcome::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
     });
     report_all_saved(global, snapshots.collect(), is_signed)
 }
 
 /// Prints the snapshot ID on stdout, and a summary and notices on stderr. Returns the exit code.
-pub(super) fn report_saved(global: &Global, saved: Saved, is_signed: bool) -> Result<ExitCode> {
+pub(super) fn report_saved(
+    global: &Global,
+    saved: SaveOutcome,
+    is_signed: bool,
+) -> Result<ExitCode> {
     let manifest = &saved.manifest;
     if !global.quiet {
-        output::say(format!(
+        output::print_stderr(format!(
             "saved revision {} of cluster {}: {} stored as {}",
             manifest.revision,
             manifest.cluster,
-            output::bytes(manifest.image.plain_size),
-            output::bytes(manifest.image.stored_size),
+            output::format_bytes(manifest.image.plain_size),
+            output::format_bytes(manifest.image.stored_size),
         ));
     }
 
     let notices = saved.all_notices();
-    output::notices(&notices, global.quiet);
+    output::print_notices(&notices, global.quiet);
     let code =
         if notices.iter().any(Notice::is_warning) { ExitCode::Warnings } else { ExitCode::Done };
 

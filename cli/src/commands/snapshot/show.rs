@@ -27,14 +27,14 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selected = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY).select(&self.name).await?;
         let global = &selected.global;
-        let repository = global.open().await?;
-        let (id, _) = resolve::snapshot_in(global, &repository, &selected.value).await?;
+        let repository = global.open_repository().await?;
+        let (id, _) = resolve::find_snapshot_in(global, &repository, &selected.value).await?;
         let LoadedManifest { manifest, signature, .. } =
             repository.manifest(&global.cluster, &id).await?;
 
         let warnings = manifest.notices();
         let hold = repository.hold_of(&global.cluster, &id, context::now()).await?;
-        let held = hold.as_ref().and_then(HoldState::holding);
+        let held = hold.as_ref().and_then(HoldState::hold_description);
         let report = SnapshotReport {
             manifest,
             signature,
@@ -54,7 +54,7 @@ fn render_text(report: &SnapshotReport) -> String {
     let mut text = String::new();
     let mut add_row = |name: &str, value: String| {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{}", text_wrap::hanging(&format!("{name:<18}{value}"), 18));
+        let _ = writeln!(text, "{}", text_wrap::wrap_indented(&format!("{name:<18}{value}"), 18));
     };
 
     add_row("ID", manifest.id.to_string());
@@ -69,10 +69,10 @@ fn render_text(report: &SnapshotReport) -> String {
     add_row("revision", manifest.revision.to_string());
     add_row("compact revision", or_dash(manifest.compact_revision));
 
-    add_row("size", output::bytes(manifest.image.plain_size));
+    add_row("size", output::format_bytes(manifest.image.plain_size));
     add_row(
         "stored",
-        format!("{} at {}", output::bytes(manifest.image.stored_size), manifest.image.key),
+        format!("{} at {}", output::format_bytes(manifest.image.stored_size), manifest.image.key),
     );
     add_row("sha256", manifest.image.plain_sha256.to_string());
 

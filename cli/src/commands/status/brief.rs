@@ -54,7 +54,10 @@ fn summary_lines(report: &StatusReport, health: &Health) -> Vec<String> {
 
     let members = report.members.iter().map(describe_member).collect::<Vec<_>>().join(", ");
     if !members.is_empty() {
-        lines.push(text_wrap::hanging(&format!("members              {members}"), VALUE_COLUMN));
+        lines.push(text_wrap::wrap_indented(
+            &format!("members              {members}"),
+            VALUE_COLUMN,
+        ));
     }
 
     lines.extend(quota_line(report).filter(|_| report.refuses_writes()));
@@ -99,14 +102,14 @@ pub(super) fn verdict_lines(health: &Health, report: &StatusReport) -> Vec<Strin
         HealthLevel::Urgent | HealthLevel::Lost => "URGENT",
     };
 
-    let mut lines = vec![text_wrap::labelled(&format!("{label}: {text}"))];
+    let mut lines = vec![text_wrap::wrap_labeled(&format!("{label}: {text}"))];
     if !next.is_empty() {
-        lines.push(text_wrap::labelled(&format!("  next: {next}")));
+        lines.push(text_wrap::wrap_labeled(&format!("  next: {next}")));
     }
     if *level == HealthLevel::Lost || health.state == HealthState::WentBack {
         let hint =
             without_agent::decryption_key_hint(report.recipients.as_deref().unwrap_or_default());
-        lines.extend(hint.map(|hint| text_wrap::labelled(&format!("  key: {hint}"))));
+        lines.extend(hint.map(|hint| text_wrap::wrap_labeled(&format!("  key: {hint}"))));
     }
     lines.push(match command {
         Some(command) => format!("{title}. Start with: {command}"),

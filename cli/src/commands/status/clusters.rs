@@ -11,7 +11,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::Result;
-use crate::options::{Global, duration};
+use crate::options::{Global, parse_duration};
 use crate::{context, output, text_wrap};
 
 /// The maximum number of problems that are explained below the table.
@@ -32,7 +32,7 @@ pub(super) struct ClustersFlags {
 
     /// Report a cluster as stale if its latest snapshot is older than this [config:
     /// watch.target_age] [default: 2h, or 26h for external snapshots]
-    #[arg(long, value_name = "TIME", requires = "all_clusters", value_parser = duration)]
+    #[arg(long, value_name = "TIME", requires = "all_clusters", value_parser = parse_duration)]
     max_age: Option<Duration>,
 
     /// Bypass the listing cache. Listings of repositories with 50 or more clusters are cached for 5
@@ -49,13 +49,13 @@ fn problem_kind_parser() -> impl TypedValueParser<Value = ProblemKind> {
 impl ClustersFlags {
     /// Reads the repositories, and returns the report and the exit code.
     pub(super) async fn report(&self, global: &Global) -> Result<(ClustersReport, ExitCode)> {
-        let mut repositories = if global.has_typed_repository() {
+        let mut repositories = if global.has_explicit_repository() {
             vec![(*global.settings).clone()]
         } else {
             clusters::repositories(&global.settings)
         };
         if repositories.is_empty() {
-            global.location()?;
+            global.repository_location()?;
         }
 
         let mut config = global.settings.config.clone();
@@ -69,7 +69,7 @@ impl ClustersFlags {
         }
 
         let mut surveys = clusters::survey(&repositories, !self.refresh, started_at).await;
-        if let Some(primary) = surveys.first_mut().filter(|_| !global.has_typed_repository()) {
+        if let Some(primary) = surveys.first_mut().filter(|_| !global.has_explicit_repository()) {
             clusters::add_secondaries(primary, &global.settings, started_at).await;
         }
 
@@ -138,8 +138,8 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
     }
     lines.push(clusters_summary(report));
 
-    let table = (!rows.is_empty()).then(|| output::table(columns, &rows) + "\n");
-    let lines = lines.iter().map(|line| text_wrap::hanging(line, 2));
+    let table = (!rows.is_empty()).then(|| output::render_table(columns, &rows) + "\n");
+    let lines = lines.iter().map(|line| text_wrap::wrap_indented(line, 2));
     table.into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }
 
@@ -160,7 +160,7 @@ fn cluster_row(cluster: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
         cluster.loss_seconds.map_or("everything".to_owned(), span),
         format_time(cluster.proven_at),
         format_time(cluster.audited_at),
-        output::bytes(cluster.bytes),
+        output::format_bytes(cluster.bytes),
         remarks.join(", "),
     ]
 }

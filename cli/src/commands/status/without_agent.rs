@@ -38,16 +38,16 @@ pub(super) async fn print_notes(global: &Global, failure: &Failure) {
     };
     let (etcd, etcd_notices) = check_etcd(&global.settings).await;
 
-    if global.names_repository() {
+    if global.has_repository() {
         match backup_notes(global, agent_problem, etcd).await {
-            Ok(notes) => notes.iter().for_each(output::notice),
-            Err(error) => output::notice(
+            Ok(notes) => notes.iter().for_each(output::print_notice),
+            Err(error) => output::print_notice(
                 &NoticeKind::StatusRepositoryUnreachable
                     .with(format!("{agent_problem}; cannot read the repository: {error:#}")),
             ),
         }
     }
-    etcd_notices.iter().for_each(output::notice);
+    etcd_notices.iter().for_each(output::print_notice);
 }
 
 /// Returns notes on the latest recovery point and, if a restore may be necessary, what it requires.
@@ -58,7 +58,7 @@ async fn backup_notes(
 ) -> Result<Vec<Notice>> {
     let selected = Lookup::new(global, MomentFlags::default()).select(&SnapshotName::now()).await?;
     let global = &selected.global;
-    let repository = global.open().await?;
+    let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let now = context::now();
     let (periods, snapshots) = timeline::read(&global.settings, &repository, now).await?;
@@ -95,7 +95,7 @@ async fn backup_notes(
 
 /// Returns `true` if a decryption key is configured and readable.
 fn has_decryption_key(global: &Global) -> bool {
-    global.identities().is_ok_and(|identities| !identities.is_empty())
+    global.load_identities().is_ok_and(|identities| !identities.is_empty())
 }
 
 /// Queries the configured etcd. Unless it is serving, the notices recommend `etcdr recover`.
@@ -123,7 +123,7 @@ async fn check_etcd(settings: &Settings) -> (EtcdState, Vec<Notice>) {
 }
 
 async fn probe_etcd(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {
-    Ok(Members::through(settings.own_member()?).probe(&[]).await?)
+    Ok(Members::new(settings.own_member()?).probe(&[]).await?)
 }
 
 /// Returns a hint that names the recipients whose decryption key a restore needs, or `None` if

@@ -10,7 +10,7 @@ use crate::commands::snapshot::{StoringFlags, import_file};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 use crate::resolve::{Lookup, MomentFlags};
 use crate::scratch;
 
@@ -33,23 +33,24 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.storing.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.storing.add_overrides(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let name = &self.name;
-        if MomentName::of(name).is_none() {
+        if MomentName::from_snapshot_name(name).is_none() {
             let what = format!("{name} is already a snapshot");
             return Err(
                 CliError::usage(what, "Pass a point in time: @TIME, @rREVISION or now.").into()
             );
         }
 
-        let repository = global.open().await?;
+        let repository = global.open_repository().await?;
         let lookup = Lookup::in_one_repository(global, MomentFlags::default());
-        let resolved = lookup.build(&Reference::Name(name.clone()), &scratch::temporary).await?;
-        let code = resolved.code();
+        let resolved =
+            lookup.build(&Reference::Name(name.clone()), &scratch::file_in_temp_dir).await?;
+        let code = resolved.exit_code();
         let Source::PointInTime(_, mut built) = resolved.value else {
             return Err(CliError {
                 what: format!("cluster {} has no archived changes", global.cluster),
@@ -60,7 +61,7 @@ impl Args {
             .into());
         };
 
-        built.written.seal().await?;
+        built.written.append_checksum().await?;
         let label = built.found.label();
         let taken_at = built.found.taken_at();
         let path = built.written.path();

@@ -7,7 +7,7 @@ use etcdr_operations::archive::{
     Deletion, Finder, HistoryQuestion, key_history, key_history_without_noise, last_deletion,
     last_mass_deletion,
 };
-use etcdr_operations::get::{self, Found, KeySource, Values};
+use etcdr_operations::get::{self, KeyMatches, KeySource, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
@@ -16,8 +16,8 @@ use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::options::{Global, OutputFormat, duration};
-use crate::resolve::finder;
+use crate::options::{Global, OutputFormat, parse_duration};
+use crate::resolve::new_finder;
 use crate::table::{self, Column};
 use crate::{context, output, times};
 
@@ -42,7 +42,7 @@ pub(in crate::commands) struct Args {
     objects: ObjectFlags,
 
     /// How far back to search
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "1d")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1d")]
     within: Duration,
 
     /// Start time, such as 02:40, 5m, 2026-11-22 or 2026-11-22T02:40:00+01:00
@@ -61,9 +61,9 @@ pub(in crate::commands) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let mut query = self.build_query()?;
-        let repository = global.open().await?;
-        let identities = global.identities()?;
-        let finder = finder(global, &repository, &identities);
+        let repository = global.open_repository().await?;
+        let identities = global.load_identities()?;
+        let finder = new_finder(global, &repository, &identities);
 
         let hides_noise = global.output == OutputFormat::Table
             && !self.all_kinds
@@ -102,10 +102,10 @@ impl Args {
         let hint = if hides_noise && may_have_noise { hint } else { "" };
         output::print(global.output, report, |report| render_text(report) + hint)?;
         for damage in &damaged {
-            output::notice(&NoticeKind::HistoryCorruptSegment.with(damage.clone()));
+            output::print_notice(&NoticeKind::HistoryCorruptSegment.with(damage.clone()));
         }
         if let Some(note) = note.filter(|_| !global.quiet) {
-            output::notice(&note);
+            output::print_notice(&note);
         }
         Ok(if damaged.is_empty() { ExitCode::Done } else { ExitCode::Damaged })
     }
@@ -115,8 +115,10 @@ impl Args {
         let mut selector = self.objects.selector()?;
         selector.prefix |= selector.keys == [b"/"];
 
-        let parse_end =
-            |text| self.from.map_or_else(|| times::time(text), |from| times::end(text, from));
+        let parse_end = |text| {
+            self.from
+                .map_or_else(|| times::parse_time(text), |from| times::parse_end_time(text, from))
+        };
         let to = self.to.as_deref().map(parse_end).transpose();
         let to = to.map_err(|cause| {
             CliError::usage(
@@ -141,7 +143,8 @@ impl Args {
 
 /// Returns `true` if a selector matches objects of every kind, rather than naming specific kinds.
 fn matches_all_kinds(selector: &Selector) -> bool {
-    selector.is_whole_namespace() || PREFIXES.iter().any(|prefix| selector.fits(prefix.as_bytes()))
+    selector.is_whole_namespace()
+        || PREFIXES.iter().any(|prefix| selector.matches(prefix.as_bytes()))
 }
 
 /// Looks up `selector` in the latest snapshot. Returns `None` if the snapshot cannot be read,
@@ -149,7 +152,7 @@ fn matches_all_kinds(selector: &Selector) -> bool {
 async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
-) -> Result<Option<Found>, get::Error> {
+) -> Result<Option<KeyMatches>, get::Error> {
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
@@ -165,7 +168,7 @@ async fn search_latest_snapshot(
 async fn explain_empty_history(
     finder: &Finder<'_>,
     mut query: HistoryQuestion,
-    snapshot_search: Option<Found>,
+    snapshot_search: Option<KeyMatches>,
 ) -> Result<Option<String>> {
     finder.repository.require_cluster(finder.cluster).await?;
 
@@ -207,7 +210,7 @@ fn deletion_hint(report: &KeyHistoryReport, selector: &Selector) -> Option<Notic
         args.iter().fold(command, SuggestedCommand::value)
     };
 
-    let mut selector_args = selector.words();
+    let mut selector_args = selector.to_arguments();
     selector_args.extend(selector.prefix.then(|| "--prefix".to_owned()));
     let mass_deletion = last_mass_deletion(report)
         .filter(|deletion| deletion.before == before && matches_all_kinds(selector));
@@ -255,7 +258,7 @@ fn render_changes(report: &KeyHistoryReport) -> String {
         return format!("no archived changes to {} {range} {since}{to}", report.key);
     }
 
-    let width = table::width();
+    let width = table::max_width();
     let mut rows = build_rows(report, "%Y-%m-%d %H:%M:%S%.3f");
     if let Some(width) = width
         && (0..5).map(|column| column_width(&rows, column)).sum::<usize>() > width
@@ -263,7 +266,7 @@ fn render_changes(report: &KeyHistoryReport) -> String {
         rows = build_narrow_rows(report, width);
     }
 
-    let table = output::table(COLUMNS, &rows);
+    let table = output::render_table(COLUMNS, &rows);
     if report.cut { format!("older changes are not shown\n{table}") } else { table }
 }
 
@@ -272,8 +275,8 @@ fn build_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> 
         let description = match change.version {
             _ if change.deleted => "deleted".to_owned(),
             _ if change.deleting => "being deleted".to_owned(),
-            1 => format!("created, {}", output::bytes(change.size)),
-            _ => format!("changed, {}", output::bytes(change.size)),
+            1 => format!("created, {}", output::format_bytes(change.size)),
+            _ => format!("changed, {}", output::format_bytes(change.size)),
         };
         let time_qualifier = if change.late { " or earlier" } else { "" };
         let time = format!("{}{time_qualifier}", change.at.format(time_format));

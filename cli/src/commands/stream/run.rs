@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcdr_operations::archive::accounts::Accounts;
-use etcdr_operations::archive::{Archived, Archiver, BasePace, Error};
+use etcdr_operations::archive::{ArchiveProgress, Archiver, BaseSnapshotThrottle, Error};
 use etcdr_operations::prune;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
@@ -15,7 +15,7 @@ use crate::commands::snapshot::{StoringFlags, save_once};
 use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::{EtcdFlags, Global};
-use crate::overrides::Layers;
+use crate::overrides::Overrides;
 
 /// The minimum interval between log messages about the archive's progress.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -38,25 +38,25 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     /// Adds the command's flags to the configuration overrides.
-    pub(super) fn layer(&self, overrides: &mut Layers) {
-        self.etcd.layer(overrides);
-        self.storing.layer(overrides);
+    pub(super) fn add_overrides(&self, overrides: &mut Overrides) {
+        self.etcd.add_overrides(overrides);
+        self.storing.add_overrides(overrides);
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        agent::begin_log(global);
+        agent::init_logging(global);
         let settings = &global.settings;
-        let shutdown = stop.wind_up(settings.config.agent.grace.0);
-        let name = agent::name(global);
+        let shutdown = stop.request_grace_period(settings.config.agent.grace.0);
+        let name = agent::agent_name(global);
         let instance = context::random_hex::<8>()?;
         tracing::info!(cluster = %global.cluster, "starting continuous backup");
 
-        let pace = BasePace::default();
+        let pace = BaseSnapshotThrottle::default();
         let last_logged_at = Mutex::new(None);
         let take_base = || pace.take(take_base_snapshot(global)).boxed();
-        let prune = || prune::old_changes(settings, context::now()).boxed();
+        let prune = || prune::delete_expired_changes(settings, context::now()).boxed();
         let rank = || 0;
-        let on_progress = |archived: Archived| log_progress(&last_logged_at, archived);
+        let on_progress = |archived: ArchiveProgress| log_progress(&last_logged_at, archived);
         let accounts = Accounts::default();
         let archiver = Archiver {
             settings,
@@ -81,7 +81,7 @@ impl Args {
             tracing::warn!(%error, %next, "continuous backup failed; retrying");
         };
         tokio::select! {
-            () = archiver.keep_on(shutdown, &log_failure) => {}
+            () = archiver.run_until_stopped(shutdown, &log_failure) => {}
             never = accounts.follow(&archiver) => match never {},
         }
         tracing::info!("stopped");
@@ -92,7 +92,7 @@ impl Args {
 /// Takes the base snapshot from which the change archive continues, and returns its ID.
 async fn take_base_snapshot(global: &Global) -> Result<SnapshotId, String> {
     let save = async {
-        let repository = Arc::new(global.open().await?);
+        let repository = Arc::new(global.open_repository().await?);
         Ok::<_, Failure>(save_once(&repository, global, None).await??)
     };
     let saved = save.await.map_err(|error| format!("{error:#}"))?;
@@ -101,7 +101,7 @@ async fn take_base_snapshot(global: &Global) -> Result<SnapshotId, String> {
 }
 
 /// Logs the archive's progress on the first call, and then at most once per interval.
-fn log_progress(last_logged_at: &Mutex<Option<Instant>>, archived: Archived) {
+fn log_progress(last_logged_at: &Mutex<Option<Instant>>, archived: ArchiveProgress) {
     let Ok(mut last_logged_at) = last_logged_at.lock() else { return };
     if last_logged_at.is_none_or(|last_logged_at| last_logged_at.elapsed() >= PROGRESS_LOG_INTERVAL)
     {

@@ -31,7 +31,7 @@ impl Connection {
         let settings = &global.settings;
         let is_configured =
             settings.config.etcd != Config::default().etcd || !settings.typed.endpoints.is_empty();
-        let local_options = host.filter(|_| !is_configured).map(Host::connect);
+        let local_options = host.filter(|_| !is_configured).map(Host::connect_options);
         let is_local_member = local_options.is_some();
 
         let options = local_options.or(settings.endpoints()?.into_iter().next());
@@ -53,7 +53,8 @@ impl Connection {
             [("--cacert", cacert), ("--cert", cert), ("--key", key), ("--config", config)];
         for (flag, path) in files {
             if let Some(path) = path {
-                flags.extend([flag.to_owned(), context::absolute(path)?.display().to_string()]);
+                flags
+                    .extend([flag.to_owned(), context::absolute_path(path)?.display().to_string()]);
             }
         }
         Ok(flags)

@@ -53,7 +53,7 @@ impl ReceiptStore {
         };
         let paths = match &args.receipt {
             Some(dash) if is_printed => [default_paths(global), vec![dash.clone()]].concat(),
-            Some(path) => vec![context::absolute(path)?],
+            Some(path) => vec![context::absolute_path(path)?],
             None => default_paths(global),
         };
 
@@ -69,7 +69,10 @@ impl ReceiptStore {
             match store.write(&store.build_receipt(plan, preview.clone(), None)) {
                 Ok(()) => {
                     if !global.quiet && !is_printed {
-                        output::say(format!("stored the receipt in {}", store.path.display()));
+                        output::print_stderr(format!(
+                            "stored the receipt in {}",
+                            store.path.display()
+                        ));
                     }
                     return Ok(store);
                 }
@@ -96,7 +99,7 @@ impl ReceiptStore {
     ) -> UndeleteReport {
         let report = self.build_receipt(plan, preview, Some(outcome));
         if let Err(error) = self.write(&report) {
-            output::say(format!(
+            output::print_stderr(format!(
                 "cannot add the results to the receipt, so it lists only the planned writes: \
                  {error}"
             ));
@@ -133,7 +136,7 @@ impl ReceiptStore {
             outfile::replace(&self.path, &serde_json::to_vec_pretty(&document)?)?;
         }
         if self.is_printed {
-            output::exact(&serde_json::to_string(&document)?)?;
+            output::print_raw(&serde_json::to_string(&document)?)?;
         }
         Ok(())
     }
@@ -145,7 +148,7 @@ fn default_paths(global: &Global) -> Vec<PathBuf> {
     let name = context::now().format("undelete-%Y%m%dT%H%M%S%.3fZ.json").to_string();
     let agent_state_dir = global.settings.config.agent.state_dir.as_ref();
     let agent_state_dir =
-        agent_state_dir.and_then(|directory| context::absolute(Path::new(directory)).ok());
-    let directories = context::user_state().into_iter().chain(agent_state_dir);
+        agent_state_dir.and_then(|directory| context::absolute_path(Path::new(directory)).ok());
+    let directories = context::user_state_dir().into_iter().chain(agent_state_dir);
     directories.map(|directory| directory.join("receipts").join(&name)).collect()
 }

@@ -57,7 +57,7 @@ pub(super) fn export_report(report: &UndeleteReport) -> String {
         [namespace, shortened(&group.kind).into_owned(), abbreviate_names(&names)]
     });
     let columns = [("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
-    let mut lines = vec![output::table(columns, &rows.collect::<Vec<_>>())];
+    let mut lines = vec![output::render_table(columns, &rows.collect::<Vec<_>>())];
     lines.extend(not_found_lines(report));
 
     let file = report.file.as_deref().unwrap_or_default();
@@ -135,7 +135,7 @@ fn render_verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
         [status.to_owned(), namespace.into_owned(), kind.into_owned(), names]
     });
     let columns = [("STATUS", 0), ("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
-    let mut lines = vec![String::new(), output::table(columns, &rows.collect::<Vec<_>>())];
+    let mut lines = vec![String::new(), output::render_table(columns, &rows.collect::<Vec<_>>())];
 
     lines.push(String::new());
     lines.extend(reasons.into_iter().map(|((_, label, text), names)| {

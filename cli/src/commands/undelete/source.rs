@@ -15,7 +15,7 @@ use crate::commands::objects;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{Lookup, finder};
+use crate::resolve::{Lookup, new_finder};
 use crate::{name_cache, output};
 
 /// Suffixes that mark an argument as a mistyped file name, rather than a custom kind or a key.
@@ -56,7 +56,7 @@ pub(super) async fn read(
 
     let (mut objects, search) =
         undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await?;
-    name_cache::note_kinds(global, search.custom_kinds());
+    name_cache::record_kinds(global, search.custom_kinds());
     if objects.all.is_empty() {
         return Err(objects::not_found_error(&name, &search).into());
     }
@@ -107,16 +107,16 @@ async fn choose_point(
     }
 
     let lookup = Lookup::new(global, args.moment);
-    lookup.check(&Reference::Name(SnapshotName::now()))?;
+    lookup.require_repository(&Reference::Name(SnapshotName::now()))?;
     let selected = lookup.select(&SnapshotName::now()).await?.global;
-    let repository = selected.open().await?;
-    let identities = selected.identities()?;
-    let finder = finder(&selected, &repository, &identities);
+    let repository = selected.open_repository().await?;
+    let identities = selected.load_identities()?;
+    let finder = new_finder(&selected, &repository, &identities);
 
     let choice = undelete::choose_point(&finder, selector, args.moment.snapshot_only, encryption);
     // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.
     let Some(point) = Box::pin(choice).await? else { return Ok("latest".to_owned()) };
-    output::notices(&[point.notice], global.quiet);
+    output::print_notices(&[point.notice], global.quiet);
     Ok(point.name)
 }
 

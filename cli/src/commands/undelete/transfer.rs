@@ -14,7 +14,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode};
 
 use super::render;
 use super::source::Request;
-use crate::context::blocking;
+use crate::context::run_blocking;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -101,7 +101,7 @@ impl TransferFlags {
         let path = self.from.clone().unwrap_or_default();
         let identities = match &self.passphrase_file {
             Some(file) => Identities::of_passphrase(read_passphrase(file)?),
-            None => global.identities()?,
+            None => global.load_identities()?,
         };
 
         let read = move || {
@@ -111,7 +111,7 @@ impl TransferFlags {
             let file = File::open(&path).map_err(|error| read_error(&path, &error))?;
             decrypt_export(BufReader::new(file), &path.display().to_string(), &identities)
         };
-        Ok(blocking(read).await??)
+        Ok(run_blocking(read).await??)
     }
 }
 
@@ -188,13 +188,13 @@ impl Destination {
             report.file = Some(name.clone());
         }
 
-        blocking(move || self.write(&objects)).await??;
+        run_blocking(move || self.write(&objects)).await??;
 
         let has_warnings = report.has_warnings();
         if report.file.is_some() {
             output::print(global.output, report, render::export_report)?;
         } else if !global.quiet {
-            output::print_on_stderr(report, render::sent_report);
+            output::print_result_to_stderr(report, render::sent_report);
         }
         Ok(has_warnings)
     }

@@ -14,7 +14,7 @@ pub(super) fn render_text(contents: &Contents) -> String {
     let mut lines = vec![format!(
         "{}, {} of values; {} in the revision history",
         counted(live.keys, "live key"),
-        output::bytes(live.bytes),
+        output::format_bytes(live.bytes),
         counted(rows, "change")
     )];
     if let Some(hash) = &contents.hash_kv {
@@ -82,7 +82,7 @@ fn render_breakdown(title: &str, breakdown: &Breakdown) -> Option<String> {
     }
 
     let make_row = |name: &str, keys: u64, bytes: u64| {
-        [name.to_owned(), keys.to_string(), output::bytes(bytes)]
+        [name.to_owned(), keys.to_string(), output::format_bytes(bytes)]
     };
     let shown = breakdown.named.iter().take(MAX_SHOWN_ENTRIES);
     let mut rows: Vec<_> = shown
@@ -95,6 +95,6 @@ fn render_breakdown(title: &str, breakdown: &Breakdown) -> Option<String> {
         rows.push(make_row("(others)", others.keys, others.bytes));
     }
 
-    let table = |rows: Vec<_>| output::table([(title, 0), ("KEYS", 0), ("BYTES", 0)], &rows);
+    let table = |rows: Vec<_>| output::render_table([(title, 0), ("KEYS", 0), ("BYTES", 0)], &rows);
     (!rows.is_empty()).then(|| format!("\n{}", table(rows)))
 }

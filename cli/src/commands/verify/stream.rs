@@ -11,18 +11,18 @@ use super::super::stream::{EMPTY_ARCHIVE_MESSAGE, render_ranges};
 use super::print_findings;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::finder;
+use crate::resolve::new_finder;
 use crate::{output, progress};
 
 /// Verifies the cluster's change archive at `level`, and prints the report.
 pub(super) async fn verify(global: &Global, level: Level) -> Result<ExitCode> {
-    let repository = global.open().await?;
+    let repository = global.open_repository().await?;
     let identities = match level {
         Level::Manifest | Level::Object => Identities::default(),
-        _ => global.identities()?,
+        _ => global.load_identities()?,
     };
 
-    let finder = finder(global, &repository, &identities);
+    let finder = new_finder(global, &repository, &identities);
     let progress = progress::for_stderr(global.quiet);
     let report = check(&finder, level, &progress).await?;
 
@@ -41,7 +41,7 @@ fn render_text(report: &StreamVerifyReport) -> String {
     let verdict = if report.ok { "valid" } else { "DAMAGED" };
     let changes = counted(rows, "change");
     let segments = counted(segments, "segment");
-    let size = output::bytes(report.bytes);
+    let size = output::format_bytes(report.bytes);
 
     let mut text = render_ranges(&report.parts);
     text.push_str(&format!("\n{changes} in {segments} ({size})"));

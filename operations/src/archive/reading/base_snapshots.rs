@@ -17,7 +17,7 @@ use etcdr_schemas::{ClusterId, RaftIndex, Revision, SnapshotId};
 
 use super::Decision;
 use super::timelines::Timeline;
-use crate::setup::trust::known::{KnownCluster, Row, Unread, is_damage};
+use crate::setup::trust::known::{ClusterCache, Row, UnreadObjects, is_corruption};
 
 /// The maximum number of manifests that are read for one recovery point. Imported snapshots are
 /// skipped, because they may not belong to the timeline.
@@ -38,7 +38,7 @@ pub(super) fn source_cluster_id(manifest: &Manifest) -> Option<ClusterId> {
 
 /// Returns the newest snapshot of `timeline` at or before `revision`, or `None` if none remains.
 pub(super) fn find_base(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     revision: Revision,
 ) -> Decision<Option<SnapshotId>> {
@@ -80,7 +80,7 @@ pub(super) fn find_base(
 /// Returns `true` if a snapshot was taken from an etcd cluster that has no timeline, or that was
 /// rolled back after its newest timeline ended.
 pub(super) fn is_outside_timelines(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     id: &SnapshotId,
     timelines: &[Timeline],
 ) -> Decision<bool> {
@@ -110,10 +110,10 @@ pub(super) fn is_outside_timelines(
 /// Returns the manifest of a snapshot, if the snapshot is usable and was taken from a member of the
 /// timeline's etcd cluster.
 pub(crate) fn member_manifest<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     timeline: &Timeline,
     id: &SnapshotId,
-) -> Result<Option<&'a LoadedManifest>, Unread> {
+) -> Result<Option<&'a LoadedManifest>, UnreadObjects> {
     if cache.damaged_snapshots.contains(id) {
         return Ok(None);
     }
@@ -124,7 +124,7 @@ pub(crate) fn member_manifest<'a>(
 /// Finds a later snapshot that may still contain `revision`. Returns it with the first revision at
 /// or after `revision` that it contains, which is higher if `revision` had been compacted.
 pub(super) fn find_later_snapshot(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     revision: Revision,
 ) -> Decision<Option<(SnapshotId, Revision)>> {
@@ -166,7 +166,7 @@ pub(super) fn find_later_snapshot(
 /// Returns `None` if the records cannot be compared, because they cannot be decrypted, are corrupt
 /// or have been compacted.
 pub(super) fn has_common_rows(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     loaded: &LoadedManifest,
     up_to: Revision,
@@ -186,11 +186,11 @@ pub(super) fn has_common_rows(
 }
 
 /// Returns the newest record up to revision `up_to` for each of a few recently changed keys.
-fn newest_rows(cache: &KnownCluster, timeline: &Timeline, up_to: Revision) -> Decision<Vec<Row>> {
+fn newest_rows(cache: &ClusterCache, timeline: &Timeline, up_to: Revision) -> Decision<Vec<Row>> {
     let mut rows = Vec::new();
     let mut keys = BTreeSet::new();
     let is_usable = |segment: &&ListedSegment| {
-        let can_decrypt = !segment.is_encrypted() || cache.has_key;
+        let can_decrypt = !segment.is_encrypted() || cache.has_decryption_key;
         segment.first <= up_to && can_decrypt && !cache.damaged_segments.contains(segment.key())
     };
 
@@ -215,16 +215,16 @@ fn newest_rows(cache: &KnownCluster, timeline: &Timeline, up_to: Revision) -> De
 }
 
 fn is_unreadable(error: &RepositoryError) -> bool {
-    is_damage(error) || matches!(error, RepositoryError::NoIdentity { .. })
+    is_corruption(error) || matches!(error, RepositoryError::NoIdentity { .. })
 }
 
 /// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision
 /// before the snapshot was taken. The snapshot then belongs to a different state of the cluster.
 fn had_passed_snapshot(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     id: &SnapshotId,
-) -> Result<bool, Unread> {
+) -> Result<bool, UnreadObjects> {
     let next = Revision(id.revision().0 + 1);
     let segments = cache.segments(timeline.id)?;
     let Some(segment) = segments.iter().rfind(|segment| segment.first <= next) else {

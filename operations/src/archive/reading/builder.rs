@@ -13,7 +13,9 @@ use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_restore_engine::replay::{GuessReason, GuessedTtl, Moment, Replayed, RowSource, replay};
+use etcdr_restore_engine::replay::{
+    GuessReason, GuessedTtl, ReplayOutput, ReplayTarget, RowSource, replay,
+};
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
@@ -101,12 +103,12 @@ impl Finder<'_> {
             let content = format!("{source} {} {:?}", target.at, target.compacted);
             let mut file = replayed.out.into_inner().map_err(io::IntoInnerError::into_error)?;
             file.end_write_behind()?;
-            let size = file.now_at().metadata()?.len();
+            let size = file.current_path().metadata()?.len();
 
             Ok(WrittenMoment {
                 file,
                 size,
-                content: Sha256Digest::of(content.as_bytes()),
+                fingerprint: Sha256Digest::of(content.as_bytes()),
                 history: match target.compacted {
                     Some(compacted) if compacted == target.at => History::Current,
                     _ => History::All,
@@ -123,7 +125,7 @@ impl Finder<'_> {
     ///
     /// # Errors
     /// Fails if the snapshot or a segment is unreadable or corrupt, or if the hash does not match.
-    pub async fn prove(
+    pub async fn verify_hash(
         &self,
         point: &FoundMoment,
         progress: Arc<dyn Progress>,
@@ -134,7 +136,7 @@ impl Finder<'_> {
     }
 
     /// Returns a blocking reader for the records between the base snapshot and a recovery point.
-    pub(crate) fn changes_to(&self, point: &FoundMoment) -> SegmentRows {
+    pub(crate) fn segment_rows(&self, point: &FoundMoment) -> SegmentRows {
         SegmentRows {
             reader: SegmentReader {
                 handle: Handle::current(),
@@ -153,7 +155,7 @@ impl Finder<'_> {
         let hashes = point.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
         Ok(ReplayInput {
             base: image.random(),
-            segments: self.changes_to(point),
+            segments: self.segment_rows(point),
             hashes: snapshot_hash(&manifest).into_iter().chain(hashes).collect(),
             revision: point.revision,
             source: format!("{} {}", manifest.image.plain_sha256, point.history),
@@ -170,7 +172,7 @@ impl ReplayInput {
         out: W,
         scratch_dir: Option<&Path>,
         progress: &dyn Progress,
-    ) -> Result<(Replayed<W>, Moment, Option<StreamHash>), Error> {
+    ) -> Result<(ReplayOutput<W>, ReplayTarget, Option<StreamHash>), Error> {
         let db = Db::open(self.base)?.with_scratch_dir(scratch_dir);
         let at = self.revision;
 
@@ -194,7 +196,7 @@ impl ReplayInput {
                 recorded.max(self.segments.compacted_at(at)?)
             }
         };
-        let target = Moment {
+        let target = ReplayTarget {
             at,
             snapshot: facts.revision,
             compacted: compacted
@@ -221,7 +223,7 @@ pub struct WrittenMoment {
     pub size: u64,
     /// A fingerprint that is equal for exactly those databases that were rebuilt for the same
     /// recovery point in the same way.
-    pub(crate) content: Sha256Digest,
+    pub(crate) fingerprint: Sha256Digest,
     /// Whether the database contains the revision history or only the current revision.
     pub(crate) history: History,
     /// The members' most recent HashKV up to the recovery point, which the rebuilt records match.
@@ -240,7 +242,7 @@ impl WrittenMoment {
     /// Returns the path at which the file can be read for as long as this value exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        self.file.now_at()
+        self.file.current_path()
     }
 
     /// Converts the database into a snapshot file by appending etcd's checksum. Returns the SHA-256
@@ -248,7 +250,7 @@ impl WrittenMoment {
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
-    pub async fn seal(&mut self) -> Result<Sha256Digest, Error> {
+    pub async fn append_checksum(&mut self) -> Result<Sha256Digest, Error> {
         let path = self.path();
         let (size, sha256) = spawn_blocking(move || append_digest(&path)).await??;
         self.size = size;
@@ -399,7 +401,7 @@ impl<'a, I: Iterator<Item = &'a SegmentWithHead>> Prefetcher<'a, I> {
 }
 
 fn into_engine_error(error: etcdr_repository::Error) -> EngineError {
-    EngineError::Source { source: etcdr_schemas::diagnose::carry(error) }
+    EngineError::Source { source: etcdr_schemas::diagnose::wrap_in_io_error(error) }
 }
 
 impl SegmentRows {

@@ -17,10 +17,14 @@ use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId, Sub
 use super::finder::Finder;
 use super::recovery_point::MomentName;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey};
-use super::timeline_records::is_damage;
+use super::timeline_records::is_corruption;
 use super::timelines::Timeline;
 use crate::Error;
 use crate::setup::trust::memory::changes::MissingChanges;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{missing, surface};
 
 const NEW_SNAPSHOT_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Recovery \
     points between the affected revision and the next snapshot cannot be restored. Snapshots are \
@@ -123,11 +127,11 @@ pub async fn check(
         bytes: 0,
         rows: 0,
         proven: Vec::new(),
-        findings: surface(&histories, &snapshots),
+        findings: check_headers(&histories, &snapshots),
     };
     if let Some(memory) = &finder.memory {
         let missing_changes = memory.missing_changes(repository, cluster, now).await?;
-        let findings = missing(&missing_changes, &report.findings);
+        let findings = missing_change_findings(&missing_changes, &report.findings);
         report.findings.extend(findings);
     }
 
@@ -156,7 +160,10 @@ pub async fn check(
 /// Returns a finding for each range of deleted changes, unless `findings` already reports a gap in
 /// its timeline.
 #[must_use]
-pub fn missing(missing_changes: &[MissingChanges], findings: &[Finding]) -> Vec<Finding> {
+pub fn missing_change_findings(
+    missing_changes: &[MissingChanges],
+    findings: &[Finding],
+) -> Vec<Finding> {
     let is_reported = |history: &str| {
         findings.iter().any(|finding| finding.code == HOLE.code && finding.place == history)
     };
@@ -169,7 +176,7 @@ pub fn missing(missing_changes: &[MissingChanges], findings: &[Finding]) -> Vec<
 /// Returns the problems that can be detected from the segment headers and the list of snapshots
 /// alone.
 #[must_use]
-pub fn surface(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) -> Vec<Finding> {
+pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let records: Vec<_> = histories.iter().map(|history| &history.record).collect();
     for (history, timeline) in histories.iter().zip(Timeline::from_records(&records)) {
@@ -272,7 +279,7 @@ async fn check_segment(
         }
     };
     let blocks = match read {
-        Err(error) if is_damage(&error) => {
+        Err(error) if is_corruption(&error) => {
             return Ok(corrupt(error.to_string()));
         }
         // An agent has merged the segment since it was listed.
@@ -311,8 +318,8 @@ async fn verify_hash(
 
     let id = history.record.history;
     let verification = async {
-        let point = finder.find_of(id, MomentName::Revision(*revision)).await?;
-        finder.prove(&point, Arc::clone(progress)).await
+        let point = finder.find_in_timeline(id, MomentName::Revision(*revision)).await?;
+        finder.verify_hash(&point, Arc::clone(progress)).await
     };
     match verification.await {
         Ok(_) => report.proven.push(*revision),

@@ -6,13 +6,17 @@ use etcdr_repository::ListedSegment;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::SegmentKind;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{HeldRevisions as Held, between, runs, way};
+
 /// Returns the index range of the segments in `listed` that may contain revisions after `base` and
 /// up to `to`.
 ///
 /// The range also includes the last merged segment that starts at or before `base`, because that
 /// segment may extend beyond `base`.
 #[must_use]
-pub fn between(listed: &[ListedSegment], base: Revision, to: Revision) -> Range<usize> {
+pub fn candidate_segments(listed: &[ListedSegment], base: Revision, to: Revision) -> Range<usize> {
     let end = listed.partition_point(|segment| segment.first <= to);
     let after_base = listed.partition_point(|segment| segment.first <= base);
     let earlier = listed.get(..after_base).unwrap_or_default();
@@ -21,12 +25,12 @@ pub fn between(listed: &[ListedSegment], base: Revision, to: Revision) -> Range<
 }
 
 /// The first and last revision of a segment or of a contiguous range of segments.
-pub type Held = (Revision, Revision);
+pub type RevisionSpan = (Revision, Revision);
 
 /// Returns the index of the range that contains `revision` and extends farthest. `ranges` must be
 /// sorted by first revision.
 #[must_use]
-pub fn next(ranges: &[Held], revision: Revision) -> Option<usize> {
+pub fn next(ranges: &[RevisionSpan], revision: Revision) -> Option<usize> {
     let started_count = ranges.partition_point(|(first, _)| *first <= revision);
     let containing =
         ranges.iter().enumerate().take(started_count).filter(|(_, (_, last))| *last >= revision);
@@ -38,7 +42,11 @@ pub fn next(ranges: &[Held], revision: Revision) -> Option<usize> {
 ///
 /// # Errors
 /// Returns the last reachable revision if a gap follows it.
-pub fn way(ranges: &[Held], base: Revision, to: Revision) -> Result<Vec<usize>, Revision> {
+pub fn find_path(
+    ranges: &[RevisionSpan],
+    base: Revision,
+    to: Revision,
+) -> Result<Vec<usize>, Revision> {
     let mut reached = base;
     let mut path = Vec::new();
     while reached < to {
@@ -51,8 +59,8 @@ pub fn way(ranges: &[Held], base: Revision, to: Revision) -> Result<Vec<usize>, 
 
 /// Merges overlapping and adjacent ranges. `ranges` must be sorted by first revision.
 #[must_use]
-pub fn runs(ranges: impl IntoIterator<Item = Held>) -> Vec<Held> {
-    let mut merged = Vec::<Held>::new();
+pub fn contiguous_ranges(ranges: impl IntoIterator<Item = RevisionSpan>) -> Vec<RevisionSpan> {
+    let mut merged = Vec::<RevisionSpan>::new();
     for (first, last) in ranges {
         match merged.last_mut() {
             Some(previous) if first.0 <= previous.1.0.saturating_add(1) => {
@@ -70,11 +78,11 @@ mod tests {
 
     #[test]
     fn path_prefers_longest_segments_and_detects_gaps() {
-        let to_ranges = |pairs: &[(i64, i64)]| -> Vec<Held> {
+        let to_ranges = |pairs: &[(i64, i64)]| -> Vec<RevisionSpan> {
             pairs.iter().map(|(first, last)| (Revision(*first), Revision(*last))).collect()
         };
         let segments = to_ranges(&[(10, 40), (10, 14), (15, 20), (35, 45), (46, 50), (60, 70)]);
-        let path = |base, to| way(&segments, Revision(base), Revision(to));
+        let path = |base, to| find_path(&segments, Revision(base), Revision(to));
         assert_eq!(path(9, 9), Ok(vec![]));
         assert_eq!(path(9, 12), Ok(vec![0]));
         assert_eq!(path(9, 50), Ok(vec![0, 3, 4]));
@@ -82,6 +90,6 @@ mod tests {
         assert_eq!(path(9, 51), Err(Revision(50)));
         assert_eq!(path(5, 20), Err(Revision(5)));
         assert_eq!(path(59, 70), Ok(vec![5]));
-        assert_eq!(runs(segments.clone()), to_ranges(&[(10, 50), (60, 70)]));
+        assert_eq!(contiguous_ranges(segments.clone()), to_ranges(&[(10, 50), (60, 70)]));
     }
 }

@@ -42,7 +42,7 @@ etcdr_schemas::has_notices!(BuiltMoment { warnings: Warning, notes: Note });
 impl BuiltMoment {
     /// Creates the result, with a warning if the cluster was rolled back.
     pub(crate) fn new(found: FoundMoment, written: WrittenMoment) -> Self {
-        let notices = found.set_back_warning().into_iter().chain(written.lease_notices());
+        let notices = found.rollback_warning().into_iter().chain(written.lease_notices());
         Self { found, written, warnings: Vec::new(), notes: Vec::new(), notices: Vec::new() }
             .with_notices(notices)
     }
@@ -124,7 +124,7 @@ impl Finder<'_> {
                 }
                 _ => {
                     drop(search);
-                    return Err(first_error.unwrap_or(error.of_repository()));
+                    return Err(first_error.unwrap_or(error.unwrap_shared()));
                 }
             }
             first_error.get_or_insert(error);

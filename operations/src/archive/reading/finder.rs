@@ -9,9 +9,9 @@ use super::revision_times::{complete_until, newest_head};
 use super::timelines::Timeline;
 use super::{Decision, search, split_pending_reads, staleness};
 use crate::Error;
-use crate::setup::trust::known::{KnownCluster, Reader};
+use crate::setup::trust::known::{CacheLoader, ClusterCache};
 use crate::setup::trust::memory::Memory;
-use crate::setup::trust::memory::changes::compare;
+use crate::setup::trust::memory::changes::compare_with_local_state;
 
 pub use super::recovery_point::{FoundMoment, LastChange, MomentName, NextChange};
 
@@ -31,8 +31,8 @@ pub struct Finder<'a> {
 
 /// A cache of the objects that a finder has read, shared by consecutive queries.
 pub(super) struct SearchSession<'a> {
-    reader: Reader<'a>,
-    pub(crate) cache: KnownCluster,
+    reader: CacheLoader<'a>,
+    pub(crate) cache: ClusterCache,
     memory: Option<&'a Memory>,
 }
 
@@ -57,16 +57,16 @@ impl<'a> Finder<'a> {
 
     /// Starts a search session with an empty cache.
     pub(super) fn start_search(&self) -> SearchSession<'_> {
-        let reader = Reader::new(self.repository, self.cluster, self.identities);
-        SearchSession { cache: reader.nothing(self.now), reader, memory: self.memory.as_ref() }
+        let reader = CacheLoader::new(self.repository, self.cluster, self.identities);
+        SearchSession { cache: reader.empty_cache(self.now), reader, memory: self.memory.as_ref() }
     }
 
     /// Evaluates `decide` in a new session, reading the objects that it needs.
-    async fn decide<T>(&self, decide: impl Fn(&KnownCluster) -> Decision<T>) -> Result<T, Error> {
+    async fn decide<T>(&self, decide: impl Fn(&ClusterCache) -> Decision<T>) -> Result<T, Error> {
         let mut search = self.start_search();
         let result = search.decide(decide).await;
         drop(search);
-        result.map_err(Error::of_repository)
+        result.map_err(Error::unwrap_shared)
     }
 
     /// Finds a recovery point in the newest timeline that can contain it. Returns `None` if nothing
@@ -87,14 +87,14 @@ impl<'a> Finder<'a> {
         let mut search = self.start_search();
         let result = search.find(name, cluster_id).await;
         drop(search);
-        result.map_err(Error::of_repository)
+        result.map_err(Error::unwrap_shared)
     }
 
     /// Finds a recovery point in the given timeline.
     ///
     /// # Errors
     /// See [`Finder::find`].
-    pub async fn find_of(
+    pub async fn find_in_timeline(
         &self,
         history: HistoryId,
         name: MomentName,
@@ -107,7 +107,7 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn last_change(&self) -> Result<Option<LastChange>, Error> {
-        let find_last = |cache: &KnownCluster| -> Decision<_> {
+        let find_last = |cache: &ClusterCache| -> Decision<_> {
             match Timeline::load_all(cache, None)?.last() {
                 Some(timeline) => staleness::last_change(cache, timeline.id),
                 None => Ok(None),
@@ -122,7 +122,7 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn archived_until(&self) -> Result<Option<LastChange>, Error> {
-        let find_last = |cache: &KnownCluster| -> Decision<_> {
+        let find_last = |cache: &ClusterCache| -> Decision<_> {
             let timelines = Timeline::load_all(cache, None)?;
             let Some(history) = timelines.last().map(|timeline| timeline.id) else {
                 return Ok(None);
@@ -154,7 +154,7 @@ impl<'a> Finder<'a> {
 impl SearchSession<'_> {
     async fn decide<T>(
         &mut self,
-        decide: impl Fn(&KnownCluster) -> Decision<T>,
+        decide: impl Fn(&ClusterCache) -> Decision<T>,
     ) -> Result<T, Error> {
         self.reader.decide(&mut self.cache, |cache| split_pending_reads(decide(cache))).await?
     }
@@ -166,14 +166,14 @@ impl SearchSession<'_> {
         name: MomentName,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
-        let seen = self.memory.map(|memory| memory.archive(self.cache.now));
+        let seen = self.memory.map(|memory| memory.read_seen_archive(self.cache.now));
         let result =
             self.decide(|cache| search::find(cache, seen.as_ref(), name, cluster_id)).await;
 
         if let (Some(memory), Some(seen)) = (self.memory, &seen)
-            && let Ok(comparison) = compare(&self.cache, seen)
+            && let Ok(comparison) = compare_with_local_state(&self.cache, seen)
         {
-            memory.remember(seen, &comparison);
+            memory.record_comparison(seen, &comparison);
         }
         result
     }

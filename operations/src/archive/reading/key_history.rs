@@ -7,7 +7,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::OpenSegment;
 use etcdr_restore_engine::kubernetes::{Metadata, ObjectKey, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::segment::{Decoder, blocks_of};
+use etcdr_restore_engine::segment::{Decoder, blocks_with_keys};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
@@ -19,7 +19,7 @@ use super::gaps::Gaps;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey};
 use super::timelines::is_same_lineage;
 use crate::Error;
-use crate::setup::trust::known::Times;
+use crate::setup::trust::known::ReceiveTimes;
 
 /// The maximum number of changes in a report. The newest changes are kept.
 const MAX_REPORTED_CHANGES: usize = 10_000;
@@ -106,7 +106,7 @@ impl HistoryQuestion {
         filter: ChangeFilter,
     ) -> Result<Vec<KeyChange>, Error> {
         let mut block = Vec::new();
-        let mut times = Times::default();
+        let mut times = ReceiveTimes::default();
         let mut matching_blocks = None;
 
         // The key index and the receive times follow the record blocks.
@@ -118,8 +118,8 @@ impl HistoryQuestion {
             }
             record_blocks = number;
             matching_blocks =
-                matching_blocks.or(blocks_of(&block, &|key| self.selector.fits(key))?);
-            times.read(&block)?;
+                matching_blocks.or(blocks_with_keys(&block, &|key| self.selector.matches(key))?);
+            times.append_block(&block)?;
         }
 
         let block_numbers = (0..record_blocks as u64)
@@ -130,7 +130,7 @@ impl HistoryQuestion {
             let mut visit_row = |row_key: RowKey, message: &[u8]| {
                 if let Some(row) = KeyValue::parse(message)
                     && row_key.main > after
-                    && self.selector.fits(row.key)
+                    && self.selector.matches(row.key)
                 {
                     let change = change_from_row(cluster_id, row_key, &row, &times);
                     if (filter.predicate)(&change) && self.overlaps(change.at, change.at) {
@@ -139,7 +139,7 @@ impl HistoryQuestion {
                 }
                 Ok(())
             };
-            Decoder::of_one_block().block(&block, &mut visit_row)?;
+            Decoder::for_single_block().block(&block, &mut visit_row)?;
 
             // Keep one extra change, so that the caller can detect truncation.
             changes.drain(..changes.len().saturating_sub(filter.max_changes + 1));
@@ -253,11 +253,11 @@ fn change_from_row(
     cluster_id: ClusterId,
     row_key: RowKey,
     row: &KeyValue<'_>,
-    times: &Times,
+    times: &ReceiveTimes,
 ) -> KeyChange {
     let received = times.change(row_key.main);
     let (time, late) = received.map(|received| (received.at, received.late)).unwrap_or_default();
-    let metadata = Metadata::of(row.value);
+    let metadata = Metadata::parse(row.value);
 
     // Kubernetes does not record who requested a deletion.
     let manager = metadata.last_manager().filter(|_| !metadata.is_being_deleted());

@@ -30,7 +30,7 @@ impl MomentName {
     /// Returns the recovery point that `name` refers to, or `None` if `name` is `latest` or a
     /// snapshot ID.
     #[must_use]
-    pub fn of(name: &SnapshotName) -> Option<Self> {
+    pub fn from_snapshot_name(name: &SnapshotName) -> Option<Self> {
         let revision = name.revision().map(Self::Revision);
         let now = name.is_now().then_some(Self::Now);
         revision.or_else(|| name.time().map(Self::At)).or(now)
@@ -121,7 +121,7 @@ impl FoundMoment {
     /// recovery point.
     #[must_use]
     pub fn label(&self) -> String {
-        if self.is_cut_back() {
+        if self.uses_later_snapshot() {
             format!("revision {}, out of {}", self.revision, self.base)
         } else {
             format!("revision {} of the stream, after {}", self.revision, self.base)
@@ -130,7 +130,7 @@ impl FoundMoment {
 
     /// Returns `true` if the recovery point is extracted from a snapshot with a later revision.
     #[must_use]
-    pub fn is_cut_back(&self) -> bool {
+    pub fn uses_later_snapshot(&self) -> bool {
         self.base.revision() > self.revision
     }
 
@@ -142,7 +142,7 @@ impl FoundMoment {
 
     /// Returns a warning if the cluster was rolled back, because the user may want the state from
     /// before the rollback rather than the newest one.
-    pub(crate) fn set_back_warning(&self) -> Option<Notice> {
+    pub(crate) fn rollback_warning(&self) -> Option<Notice> {
         let lost = self.set_back?;
         Some(NoticeKind::RevisionWentBack.with(format!(
             "the cluster was rolled back from revision {}. To restore its state from before the \
@@ -169,7 +169,7 @@ impl LastChange {
     /// cluster, now at revision `reached`, is still behind the change, or the change is less than a
     /// day old.
     #[must_use]
-    pub fn is_told(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
+    pub fn should_report_loss(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
         Some(self.revision) > reached || now - self.at < ROLLBACK_WARNING_PERIOD
     }
 

@@ -15,7 +15,7 @@ use super::recovery_point::LastChange;
 use super::survey::SurveyedHistory;
 use super::timeline_records::resolve_record;
 use super::timelines::{Timeline, Transition, sort_chronologically};
-use crate::setup::trust::known::{KnownCluster, Reader, Unread};
+use crate::setup::trust::known::{CacheLoader, ClusterCache, UnreadObjects};
 
 /// Returns the restorable periods, the individual snapshots and the gaps in chronological order.
 /// Excludes snapshots that are corrupt or have no plausible time, and changes without a base
@@ -121,18 +121,18 @@ pub async fn archived_times(
     snapshots: &[SnapshotId],
 ) -> Result<ArchivedTimes, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = Reader::new(repository, cluster, &no_identities);
+    let reader = CacheLoader::new(repository, cluster, &no_identities);
     // The result does not depend on the current time.
-    let mut cache = reader.nothing(DateTime::<Utc>::MIN_UTC);
+    let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
     reader.decide(&mut cache, |cache| compute_archived_times(cache, snapshots)).await
 }
 
 fn compute_archived_times(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     snapshots: &[SnapshotId],
-) -> Result<ArchivedTimes, Unread> {
+) -> Result<ArchivedTimes, UnreadObjects> {
     let newest = cache.histories()?.iter().rev().take(MAX_TIMELINES);
-    let parts = Unread::all(newest.map(|id| {
+    let parts = UnreadObjects::collect_all(newest.map(|id| {
         let Some(resolved) = resolve_record(cache, *id)? else { return Ok(None) };
         let part = timeline_range(cache, &resolved.record)?;
         Ok(Some((resolved.record, part)))
@@ -158,14 +158,17 @@ fn compute_archived_times(
 }
 
 /// Returns the range of a timeline, based only on its first and last segment.
-fn timeline_range(cache: &KnownCluster, record: &HistoryRecord) -> Result<StreamPart, Unread> {
+fn timeline_range(
+    cache: &ClusterCache,
+    record: &HistoryRecord,
+) -> Result<StreamPart, UnreadObjects> {
     let history = record.history;
     let listed = cache.segments(history)?;
     let ends =
         [first_intact_head(cache, listed.iter()), first_intact_head(cache, listed.iter().rev())];
-    let ends = Unread::all(ends)?;
+    let ends = UnreadObjects::collect_all(ends)?;
     let [Some(oldest), Some(newest)] = ends[..] else {
-        return Ok(StreamPart::none(history, record.base));
+        return Ok(StreamPart::from_base_snapshot(history, record.base));
     };
 
     let follows_base = oldest.first.0 - 1 <= record.base.revision().0;
@@ -182,9 +185,9 @@ fn timeline_range(cache: &KnownCluster, record: &HistoryRecord) -> Result<Stream
 
 /// Returns the first segment header that is intact and has any required signature.
 fn first_intact_head<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     listed: impl Iterator<Item = &'a ListedSegment>,
-) -> Result<Option<&'a SegmentHead>, Unread> {
+) -> Result<Option<&'a SegmentHead>, UnreadObjects> {
     for segment in listed.take(MAX_SEGMENT_READS) {
         if let Ok(head) = cache.head(segment)? {
             return Ok(Some(head));
@@ -251,7 +254,7 @@ fn revisions_in_next_snapshot(
 /// Selects one of the restorable seconds using the random number `random`. Returns `None` if no
 /// second can be restored.
 #[must_use]
-pub fn any_second(
+pub fn random_restorable_second(
     snapshots: &[SnapshotId],
     histories: &[SurveyedHistory],
     random: u64,

@@ -10,7 +10,7 @@ use super::base_snapshots::has_common_rows;
 use super::recovery_point::{MomentName, NextChange};
 use super::timelines::Timeline;
 use crate::Error;
-use crate::setup::trust::known::{KnownCluster, Times, Unread, is_damage};
+use crate::setup::trust::known::{ClusterCache, ReceiveTimes, UnreadObjects, is_corruption};
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.
 const MAX_MANIFEST_READS: usize = 16;
@@ -39,13 +39,13 @@ pub(super) type TimedRevision = (Revision, Option<DateTime<Utc>>);
 /// Fails if `name` is `now` and a newer segment is corrupt. For other names, corrupt segments are
 /// skipped.
 pub(super) fn newest_head<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     listed: &[ListedSegment],
     name: MomentName,
 ) -> Decision<Option<&'a SegmentHead>> {
     let mut newest_corrupt = None::<Revision>;
     let mut newest = None::<&SegmentHead>;
-    let last_intact_head = |kind| -> Result<_, Unread> {
+    let last_intact_head = |kind| -> Result<_, UnreadObjects> {
         let mut newest_corrupt = None::<Revision>;
         for segment in listed.iter().rev().filter(|segment| segment.kind == kind) {
             match cache.head(segment)? {
@@ -56,7 +56,7 @@ pub(super) fn newest_head<'a>(
         Ok((newest_corrupt, None))
     };
 
-    for (corrupt, head) in Unread::all(SEGMENT_KINDS.map(last_intact_head))? {
+    for (corrupt, head) in UnreadObjects::collect_all(SEGMENT_KINDS.map(last_intact_head))? {
         newest_corrupt = newest_corrupt.max(corrupt);
         // Short segments can remain next to their merged segment, and possibly only the older ones.
         let is_farther = |head: &&SegmentHead| newest.is_none_or(|newest| head.last > newest.last);
@@ -74,10 +74,10 @@ pub(super) fn newest_head<'a>(
 /// Returns the time up to which the timeline is known to be complete. A merged segment is written
 /// after its short segments, so its header may have a later time.
 pub(super) fn complete_until(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     listed: &[ListedSegment],
     newest: &SegmentHead,
-) -> Result<DateTime<Utc>, Unread> {
+) -> Result<DateTime<Utc>, UnreadObjects> {
     let until = newest.until.map_or(newest.to, |until| until.max(newest.to));
     let Some(pack) = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack) else {
         return Ok(until);
@@ -92,7 +92,7 @@ pub(super) fn complete_until(
 /// Short segments can remain next to their merged segment, and either may have received the changes
 /// late. The higher of the two revisions is used.
 pub(super) fn revision_at(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     time: DateTime<Utc>,
     last: Revision,
@@ -134,7 +134,7 @@ pub(super) fn revision_at(
 /// Checks that the cluster was still at revision `last` at `time`, which is after the end of the
 /// archive. Only a later snapshot with the same revision can confirm this.
 pub(super) fn ensure_unchanged(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     (last, until): (Revision, Option<DateTime<Utc>>),
     time: DateTime<Utc>,
@@ -169,13 +169,13 @@ pub(super) fn ensure_unchanged(
 /// Returns the receive times of a segment's changes, or `None` if the segment is corrupt or cannot
 /// be decrypted.
 pub(super) fn segment_times<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     segment: &ListedSegment,
-) -> Decision<Option<&'a Times>> {
+) -> Decision<Option<&'a ReceiveTimes>> {
     match cache.times(segment)? {
         Ok(times) => Ok(Some(times)),
         // Corruption is reported when the recovery point is built.
-        Err(error) if is_missing_identity(error) || is_damage(error) => Ok(None),
+        Err(error) if is_missing_identity(error) || is_corruption(error) => Ok(None),
         Err(error) => Err(error.clone().into()),
     }
 }
@@ -187,11 +187,11 @@ const fn is_missing_identity(error: &RepositoryError) -> bool {
 /// Finds the last segment of `kind` that starts at or before `time`. Uses a binary search, because
 /// reading each header costs one request.
 fn last_started_segment<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     listed: &'a [ListedSegment],
     kind: SegmentKind,
     time: DateTime<Utc>,
-) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, Unread> {
+) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, UnreadObjects> {
     let mut segments: Vec<_> = listed.iter().filter(|segment| segment.kind == kind).collect();
     let mut low = 0;
     let mut best = None;
@@ -239,7 +239,7 @@ fn last_started_segment<'a>(
 
 /// Returns the last revision of a segment that had been received by `time`.
 fn revision_in_segment(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     segment: &ListedSegment,
     head: &SegmentHead,
     time: DateTime<Utc>,
@@ -254,11 +254,11 @@ fn revision_in_segment(
         // Without a decryption key nothing can be restored, and a hold can cover the whole segment.
         Err(error) if is_missing_identity(error) => return Ok(segment_end),
         // Return a lower bound, because another segment may give a more precise result.
-        Err(error) if is_damage(error) => return Ok((head.first, Some(head.from))),
+        Err(error) if is_corruption(error) => return Ok((head.first, Some(head.from))),
         Err(error) => return Err(error.clone().into()),
     };
-    let revision = times.until(time).map_or(head.last, |last| last.max(head.first));
-    Ok((revision, times.at(revision)))
+    let revision = times.last_revision_at(time).map_or(head.last, |last| last.max(head.first));
+    Ok((revision, times.received_at(revision)))
 }
 
 /// Returns the time at which `revision` was received. If two segments contain the revision, prefers
@@ -267,7 +267,7 @@ fn revision_in_segment(
 /// # Errors
 /// Returns the error of a corrupt segment if no other segment contains the revision.
 fn receive_time(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     listed: &[ListedSegment],
     revision: Revision,
 ) -> Decision<ReceiveTime> {
@@ -276,7 +276,7 @@ fn receive_time(
     for segment in segments_containing(cache, listed, revision)? {
         match cache.times(segment)? {
             Err(error) if is_missing_identity(error) => return Ok(ReceiveTime::Undecryptable),
-            Err(error) if is_damage(error) => corruption = Some(error.clone()),
+            Err(error) if is_corruption(error) => corruption = Some(error.clone()),
             Err(error) => return Err(error.clone().into()),
             Ok(times) => {
                 received = received.filter(|received| !received.late).or(times.change(revision));
@@ -293,14 +293,14 @@ fn receive_time(
 
 /// Returns the segments that contain `revision`: a merged segment, a short segment, or both.
 fn segments_containing<'a>(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     listed: &'a [ListedSegment],
     revision: Revision,
-) -> Result<Vec<&'a ListedSegment>, Unread> {
+) -> Result<Vec<&'a ListedSegment>, UnreadObjects> {
     let last_started =
         |kind| listed.iter().rfind(|segment| segment.kind == kind && segment.first <= revision);
     let candidates: Vec<_> = SEGMENT_KINDS.into_iter().filter_map(last_started).collect();
-    let heads = Unread::all(candidates.iter().map(|segment| cache.head(segment)))?;
+    let heads = UnreadObjects::collect_all(candidates.iter().map(|segment| cache.head(segment)))?;
 
     let mut containing = Vec::new();
     for (segment, head) in candidates.into_iter().zip(heads) {

@@ -44,7 +44,7 @@ use super::revision_times::{
 use super::timelines::Timeline;
 use super::{Decision, DecisionError, coverage, split_pending_reads, staleness};
 use crate::Error;
-use crate::setup::trust::known::{KnownCluster, Unread, is_unusable};
+use crate::setup::trust::known::{ClusterCache, UnreadObjects, is_unusable};
 use crate::setup::trust::memory::changes::SeenArchive;
 
 /// The maximum number of earlier timelines that are searched for a revision beyond the end of the
@@ -55,7 +55,7 @@ const MAX_OVERLAPPING_TIMELINES: usize = 4;
 /// is archived. `seen` is this host's local state, used to detect that required changes were
 /// deleted.
 pub(super) fn find(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     seen: Option<&SeenArchive>,
     name: MomentName,
     cluster_id: Option<ClusterId>,
@@ -69,7 +69,7 @@ pub(super) fn find(
 
 /// Finds a recovery point using only the repository's contents, without the local state.
 fn find_in_repository(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     name: MomentName,
     cluster_id: Option<ClusterId>,
 ) -> Decision<Option<FoundMoment>> {
@@ -121,7 +121,7 @@ fn find_in_repository(
 
 /// Finds a recovery point in the timeline with the given ID.
 pub(super) fn find_by_timeline_id(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     history: HistoryId,
     name: MomentName,
 ) -> Decision<FoundMoment> {
@@ -137,7 +137,7 @@ pub(super) fn find_by_timeline_id(
 
 /// Finds a recovery point in one timeline.
 fn find_in_timeline(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     name: MomentName,
 ) -> Decision<FoundMoment> {
@@ -205,7 +205,7 @@ fn find_in_timeline(
     let segments = segments.map_err(|reached| not_covered(Some(reached), None))?;
     let at = match (at, segments.last()) {
         (None, Some((segment, _))) => {
-            segment_times(cache, segment)?.and_then(|times| times.at(revision))
+            segment_times(cache, segment)?.and_then(|times| times.received_at(revision))
         }
         _ => at,
     };
@@ -216,10 +216,10 @@ fn find_in_timeline(
 
 /// Returns the lowest revision after `revision` at which `timeline` has a snapshot.
 fn next_snapshot_revision(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timeline: &Timeline,
     revision: Revision,
-) -> Result<Option<Revision>, Unread> {
+) -> Result<Option<Revision>, UnreadObjects> {
     let snapshots = cache.snapshots()?.ids.iter();
     let window = timeline.window();
     let later = snapshots.filter(|id| window.contains(id) && id.revision() > revision);
@@ -232,15 +232,16 @@ type SegmentPath = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
 
 /// Selects the intact segments that cover the revisions after `base` and up to `to`.
 fn segments_between(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     listed: &[ListedSegment],
     base: Revision,
     to: Revision,
-) -> Result<SegmentPath, Unread> {
-    let candidates = listed.get(coverage::between(listed, base, to)).unwrap_or_default().iter();
+) -> Result<SegmentPath, UnreadObjects> {
+    let candidates =
+        listed.get(coverage::candidate_segments(listed, base, to)).unwrap_or_default().iter();
     let candidates: Vec<_> =
         candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
-    let heads = Unread::all(candidates.iter().map(|segment| cache.head(segment)))?;
+    let heads = UnreadObjects::collect_all(candidates.iter().map(|segment| cache.head(segment)))?;
 
     // Skip corrupt segments, because another segment may contain the same changes.
     let intact: Vec<_> = candidates
@@ -250,7 +251,7 @@ fn segments_between(
         .collect();
     let ranges: Vec<_> = intact.iter().map(|(_, head)| (head.first, head.last)).collect();
 
-    Ok(coverage::way(&ranges, base, to).map(|indexes| {
+    Ok(coverage::find_path(&ranges, base, to).map(|indexes| {
         let selected = indexes.into_iter().filter_map(|index| intact.get(index));
         selected.map(|(segment, head)| ((*segment).clone(), (*head).clone())).collect()
     }))
@@ -259,7 +260,7 @@ fn segments_between(
 /// Resolves `now` across all timelines, given the result for the newest timeline. Returns `None` if
 /// the changes of the currently backed up cluster are not archived.
 fn resolve_now(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline],
     cluster_id: Option<ClusterId>,
     result: Result<FoundMoment, Error>,
@@ -296,7 +297,7 @@ fn resolve_now(
 
 /// Returns `point`, or the end of an earlier, overlapping timeline if that has a later revision.
 fn extend_to_farthest(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline],
     mut point: FoundMoment,
 ) -> Decision<FoundMoment> {
@@ -320,7 +321,7 @@ fn extend_to_farthest(
 /// Returns `true` if an agent kept archiving the same cluster into `timeline` after the next
 /// timeline had started. Those changes may be the only copy. Changes that were received earlier can
 /// be from before an undetected rollback.
-fn overlaps_next(cache: &KnownCluster, timeline: &Timeline) -> Decision<bool> {
+fn overlaps_next(cache: &ClusterCache, timeline: &Timeline) -> Decision<bool> {
     let Some(next) = timeline.continued_by.filter(|_| timeline.replaced_at.is_none()) else {
         return Ok(false);
     };
@@ -336,10 +337,10 @@ fn overlaps_next(cache: &KnownCluster, timeline: &Timeline) -> Decision<bool> {
 /// Finds the newest snapshot at exactly `revision`. Such a snapshot may belong to no timeline, for
 /// example if it was taken right after a restore.
 fn find_exact_snapshot(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline],
     revision: Revision,
-) -> Result<Option<FoundMoment>, Unread> {
+) -> Result<Option<FoundMoment>, UnreadObjects> {
     let Some(newest) = timelines.last() else { return Ok(None) };
     // An older snapshot with a higher revision shows the state before a rollback.
     let is_current =
@@ -356,7 +357,7 @@ fn find_exact_snapshot(
 /// Fails if `point` was requested by revision, lies before a rollback, and the cluster has reused
 /// that revision with different records.
 fn reject_ambiguous_revision(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline],
     point: FoundMoment,
 ) -> Decision<FoundMoment> {
@@ -386,7 +387,7 @@ fn reject_ambiguous_revision(
 /// Fails if the match may not be the intended state, because it belongs to another etcd cluster
 /// that was saved under the same name, or is a revision from before a rollback.
 fn find_in_other_timelines(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline],
     searched: HistoryId,
     wanted: MomentName,
@@ -419,24 +420,24 @@ mod tests {
     use etcdr_schemas::stream::{HistoryAfter, HistoryRecord, STREAM_FORMAT};
 
     use super::*;
-    use crate::setup::trust::known::{Content, Object};
+    use crate::setup::trust::known::{ObjectContent, ObjectRequest};
 
     fn snapshot(hour: i64) -> SnapshotId {
         SnapshotId::new(DateTime::UNIX_EPOCH + TimeDelta::hours(hour), Revision(hour * 10), 1)
     }
 
     /// Simulates reading an object from a repository with three timelines that have no changes.
-    fn simulate_read(object: &Object) -> Content {
+    fn simulate_read(object: &ObjectRequest) -> ObjectContent {
         let id = |cluster, number| HistoryId { cluster_id: ClusterId(cluster), number };
         let timeline_ids = vec![id(7, 0), id(7, 1), id(8, 0)];
         match object {
-            Object::Histories => Content::Histories(timeline_ids),
-            Object::Snapshots => {
+            ObjectRequest::Histories => ObjectContent::Histories(timeline_ids),
+            ObjectRequest::Snapshots => {
                 let ids = vec![snapshot(3), snapshot(2), snapshot(1)];
-                Content::Snapshots(Arc::new(Listing { ids, ..Listing::default() }))
+                ObjectContent::Snapshots(Arc::new(Listing { ids, ..Listing::default() }))
             }
-            Object::Segments(id) => Content::Segments(*id, Vec::new()),
-            Object::Record(id) => {
+            ObjectRequest::Segments(id) => ObjectContent::Segments(*id, Vec::new()),
+            ObjectRequest::Record(id) => {
                 let index = timeline_ids.iter().position(|candidate| candidate == id).unwrap();
                 let base = snapshot(i64::try_from(index).unwrap() + 1);
                 let after = index.checked_sub(1).and_then(|before| timeline_ids.get(before));
@@ -454,7 +455,7 @@ mod tests {
                     }),
                     by: String::new(),
                 };
-                Content::Record(*id, Ok((record, true)))
+                ObjectContent::Record(*id, Ok((record, true)))
             }
             other => panic!("{other:?} was not to be read"),
         }
@@ -465,7 +466,7 @@ mod tests {
     #[test]
     fn search_requests_only_the_objects_it_needs() {
         let now = DateTime::UNIX_EPOCH + TimeDelta::hours(9);
-        let mut cache = KnownCluster::new(ClusterName::default(), "a".to_owned(), now, false);
+        let mut cache = ClusterCache::new(ClusterName::default(), "a".to_owned(), now, false);
         let mut batch_sizes = Vec::new();
 
         let result = loop {

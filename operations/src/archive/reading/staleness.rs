@@ -11,8 +11,8 @@ use super::recovery_point::{FoundMoment, LastChange, MomentName};
 use super::revision_times::newest_head;
 use super::timelines::{Timeline, Transition};
 use crate::Error;
-use crate::setup::trust::known::{KnownCluster, is_unusable};
-use crate::setup::trust::memory::changes::{MissingChanges, SeenArchive, compare};
+use crate::setup::trust::known::{ClusterCache, is_unusable};
+use crate::setup::trust::memory::changes::{MissingChanges, SeenArchive, compare_with_local_state};
 
 /// The maximum number of timelines that are searched for a rollback.
 const MAX_SEARCHED_TIMELINES: usize = 16;
@@ -79,7 +79,7 @@ fn may_be_older(name: MomentName, result: &Result<Option<FoundMoment>, Error>) -
 /// been deleted. In that case, `result` would be an older state, and this fails with
 /// [`Error::Gone`].
 pub(super) fn reject_if_changes_missing(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     seen: &SeenArchive,
     (name, cluster_id): (MomentName, Option<ClusterId>),
     result: Result<Option<FoundMoment>, Error>,
@@ -91,7 +91,7 @@ pub(super) fn reject_if_changes_missing(
 
     // Compare even if nothing can be missing, because the caller records the comparison in the
     // local state.
-    let mut missing = compare(cache, seen)?.gone;
+    let mut missing = compare_with_local_state(cache, seen)?.missing;
     missing.retain(|changes| cluster_id.is_none_or(|id| id == changes.history.cluster_id));
     if missing.is_empty() || !is_possibly_older {
         return Ok(result?);
@@ -119,7 +119,7 @@ pub(super) fn reject_if_changes_missing(
 
 /// Returns the position of the snapshot that `name` resolves to if no changes are archived.
 fn fallback_snapshot(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     name: MomentName,
     cluster_id: Option<ClusterId>,
 ) -> Decision<Option<ClusterPosition>> {
@@ -148,7 +148,7 @@ fn fallback_snapshot(
 /// The cluster ID does not reveal a rollback, because an etcd that starts on an empty directory
 /// with the same flags has the same ID.
 pub(super) fn detect_rollback(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline],
     point: &FoundMoment,
 ) -> Decision<Option<LastChange>> {
@@ -162,7 +162,7 @@ pub(super) fn detect_rollback(
             Transition::Continued => {}
             Transition::Restored => break,
             Transition::RolledBack => {
-                let should_report = last.is_told(Some(point.revision), cache.now);
+                let should_report = last.should_report_loss(Some(point.revision), cache.now);
                 return Ok(should_report.then_some(last));
             }
         }
@@ -172,7 +172,7 @@ pub(super) fn detect_rollback(
 
 /// Returns the last change of a timeline, or `None` if the timeline has no changes.
 pub(super) fn last_change(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     history: HistoryId,
 ) -> Decision<Option<LastChange>> {
     // Any name other than `now` works here. `now` would fail if the newest segment is corrupt.

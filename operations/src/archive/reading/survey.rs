@@ -12,9 +12,9 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
-use super::timeline_records::{FoundRecord, resolve_record, resolve_record_or_unsigned};
+use super::timeline_records::{ResolvedRecord, resolve_record, resolve_record_or_unsigned};
 use super::timelines::{Timeline, sort_chronologically};
-use crate::setup::trust::known::{Reader, Unread};
+use crate::setup::trust::known::{CacheLoader, UnreadObjects};
 
 /// The number of segment headers that are read concurrently.
 const READ_CONCURRENCY: usize = 16;
@@ -57,11 +57,11 @@ pub async fn survey(
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = Reader::new(repository, cluster, &no_identities);
+    let reader = CacheLoader::new(repository, cluster, &no_identities);
     // The result does not depend on the current time.
-    let mut cache = reader.nothing(DateTime::<Utc>::MIN_UTC);
+    let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
     let read = reader.decide(&mut cache, |cache| {
-        Unread::all(cache.histories()?.iter().map(|id| {
+        UnreadObjects::collect_all(cache.histories()?.iter().map(|id| {
             let listed = cache.segments(*id)?;
             let resolved = if listed.is_empty() {
                 resolve_record(cache, *id)?
@@ -85,7 +85,8 @@ pub async fn survey(
     let deletion_log = repository.ledger(cluster).await?;
 
     let mut surveyed = Vec::new();
-    for ((FoundRecord { record, problem }, listed), timeline) in listings.into_iter().zip(timelines)
+    for ((ResolvedRecord { record, problem }, listed), timeline) in
+        listings.into_iter().zip(timelines)
     {
         surveyed.push(SurveyedHistory {
             record,
@@ -143,7 +144,7 @@ fn held_revisions(holds: &BTreeMap<SnapshotId, HoldState>, history: HistoryId) -
 impl SurveyedHistory {
     /// Returns the newest revision for which a HashKV of the members was recorded.
     #[must_use]
-    pub fn hashed(&self) -> Option<Revision> {
+    pub fn last_hashed_revision(&self) -> Option<Revision> {
         let heads = self.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
         heads.filter_map(|head| Some(head.hash_kv.as_ref()?.revision)).max()
     }
@@ -162,7 +163,7 @@ impl SurveyedHistory {
     #[must_use]
     pub fn parts(&self) -> Vec<StreamPart> {
         let history = self.record.history;
-        let mut parts = vec![StreamPart::none(history, self.record.base)];
+        let mut parts = vec![StreamPart::from_base_snapshot(history, self.record.base)];
 
         for head in self.segments.iter().filter_map(|segment| segment.head.as_ref().ok()) {
             let Some(part) = parts.last_mut() else { break };

@@ -12,9 +12,9 @@ use etcdr_schemas::stream::{
 };
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use crate::setup::trust::known::{KnownCluster, Reader, Unread};
+use crate::setup::trust::known::{CacheLoader, ClusterCache, UnreadObjects};
 
-pub(crate) use crate::setup::trust::known::{is_damage, is_unusable};
+pub(crate) use crate::setup::trust::known::{is_corruption, is_unusable};
 
 /// The tolerated difference between the clocks of two hosts.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(10);
@@ -25,7 +25,7 @@ const MAX_MANIFEST_READS: usize = 16;
 
 /// A timeline record that was either read from the repository or reconstructed.
 #[derive(Debug, Clone)]
-pub(crate) struct FoundRecord {
+pub(crate) struct ResolvedRecord {
     /// The stored record, or its reconstruction if the stored record is unusable.
     pub(crate) record: HistoryRecord,
     /// The reason why the stored record is unusable, or `None` if it is valid.
@@ -36,15 +36,15 @@ pub(crate) struct FoundRecord {
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable.
-pub(crate) async fn record_of(
+pub(crate) async fn read_timeline_record(
     repository: &Repository,
     cluster: &ClusterName,
     history: HistoryId,
-) -> Result<Option<FoundRecord>, RepositoryError> {
+) -> Result<Option<ResolvedRecord>, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = Reader::new(repository, cluster, &no_identities);
+    let reader = CacheLoader::new(repository, cluster, &no_identities);
     // The result does not depend on the current time.
-    let mut cache = reader.nothing(DateTime::<Utc>::MIN_UTC);
+    let mut cache = reader.empty_cache(DateTime::<Utc>::MIN_UTC);
     reader.decide(&mut cache, |cache| resolve_record(cache, history)).await
 }
 
@@ -53,12 +53,12 @@ pub(crate) async fn record_of(
 /// Returns `None` if the record is missing, corrupt or lacks a required signature, and there is no
 /// intact segment to reconstruct it from.
 pub(crate) fn resolve_record(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     history: HistoryId,
-) -> Result<Option<FoundRecord>, Unread> {
+) -> Result<Option<ResolvedRecord>, UnreadObjects> {
     let (mut unsigned, problem) = match cache.record(history)? {
         Ok((record, true)) => {
-            return Ok(Some(FoundRecord { record: record.clone(), problem: None }));
+            return Ok(Some(ResolvedRecord { record: record.clone(), problem: None }));
         }
         Ok((record, false)) => {
             let problem = "the record is unsigned and does not match the archived changes";
@@ -81,7 +81,7 @@ pub(crate) fn resolve_record(
             head.begun.as_ref().is_none_or(is_same_beginning)
         };
         if let Some(record) = unsigned.take_if(|record| matches_head(record)) {
-            return Ok(Some(FoundRecord { record: record.clone(), problem: None }));
+            return Ok(Some(ResolvedRecord { record: record.clone(), problem: None }));
         }
 
         let beginning = match head.begun.clone() {
@@ -97,7 +97,7 @@ pub(crate) fn resolve_record(
             after: beginning.after,
             by: head.writer.agent.clone(),
         };
-        return Ok(Some(FoundRecord { record, problem: Some(problem) }));
+        return Ok(Some(ResolvedRecord { record, problem: Some(problem) }));
     }
     Ok(None)
 }
@@ -105,9 +105,9 @@ pub(crate) fn resolve_record(
 /// Like [`resolve_record`], but falls back to an unsigned record, so that the timeline's segments
 /// can still be reported.
 pub(super) fn resolve_record_or_unsigned(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     history: HistoryId,
-) -> Result<Option<FoundRecord>, Unread> {
+) -> Result<Option<ResolvedRecord>, UnreadObjects> {
     if let Some(resolved) = resolve_record(cache, history)? {
         return Ok(Some(resolved));
     }
@@ -115,7 +115,7 @@ pub(super) fn resolve_record_or_unsigned(
     let stored = cache.record(history)?.as_ref().ok();
     Ok(stored.map(|(record, _)| {
         let problem = Some("the record is not signed".to_owned());
-        FoundRecord { record: record.clone(), problem }
+        ResolvedRecord { record: record.clone(), problem }
     }))
 }
 
@@ -123,10 +123,10 @@ pub(super) fn resolve_record_or_unsigned(
 /// versions store the base only in the timeline record. The first change directly follows the base
 /// snapshot, unless it has expired.
 fn infer_base(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     history: HistoryId,
     head: &SegmentHead,
-) -> Result<SnapshotId, Unread> {
+) -> Result<SnapshotId, UnreadObjects> {
     let preceding_revision = Revision(head.first.0 - 1);
     let mut candidates = cache.snapshots()?.ids.clone();
     candidates.retain(|id| {

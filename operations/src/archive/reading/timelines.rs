@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::recovery_point::LastChange;
 use super::timeline_records::resolve_record;
-use crate::setup::trust::known::{KnownCluster, Unread};
+use crate::setup::trust::known::{ClusterCache, UnreadObjects};
 
 /// The minimum revision increase that indicates a restore with a revision bump. Rollbacks before
 /// such a restore are no longer reported.
@@ -45,12 +45,12 @@ impl Timeline {
     /// Returns the timelines stored under the cluster name, oldest first. With `cluster_id`,
     /// returns only the timelines of that etcd cluster.
     pub(crate) fn load_all(
-        cache: &KnownCluster,
+        cache: &ClusterCache,
         cluster_id: Option<ClusterId>,
-    ) -> Result<Vec<Self>, Unread> {
+    ) -> Result<Vec<Self>, UnreadObjects> {
         let ids = cache.histories()?.iter();
         let ids = ids.filter(|history| cluster_id.is_none_or(|id| id == history.cluster_id));
-        let resolved = Unread::all(ids.map(|id| resolve_record(cache, *id)))?;
+        let resolved = UnreadObjects::collect_all(ids.map(|id| resolve_record(cache, *id)))?;
 
         let mut records: Vec<_> =
             resolved.into_iter().flatten().map(|resolved| resolved.record).collect();

@@ -14,10 +14,10 @@ use etcdr_repository::{
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use crate::archive::reading::coverage::{Held, runs};
+use crate::archive::reading::coverage::{RevisionSpan, contiguous_ranges};
 use crate::archive::reading::survey::read_heads;
 use crate::archive::reading::timelines::Timeline;
-use crate::setup::trust::known::{Reader, Unread};
+use crate::setup::trust::known::{CacheLoader, UnreadObjects};
 
 /// The object keys of the segments that no retained recovery point needs.
 pub type OldSegments = BTreeSet<String>;
@@ -63,11 +63,13 @@ pub(super) async fn list_timeline_contents(
     now: DateTime<Utc>,
 ) -> Result<Vec<TimelineContents>, RepositoryError> {
     let no_identities = Identities::none();
-    let reader = Reader::new(repository, cluster, &no_identities);
-    let mut cache = reader.nothing(now);
+    let reader = CacheLoader::new(repository, cluster, &no_identities);
+    let mut cache = reader.empty_cache(now);
     let listing = reader.decide(&mut cache, |cache| {
         let timelines = Timeline::load_all(cache, None)?;
-        let segments = Unread::all(timelines.iter().map(|timeline| cache.segments(timeline.id)))?;
+        let segments = UnreadObjects::collect_all(
+            timelines.iter().map(|timeline| cache.segments(timeline.id)),
+        )?;
         let segments: Vec<_> = segments.into_iter().map(<[_]>::to_vec).collect();
         Ok((timelines, segments))
     });
@@ -87,7 +89,7 @@ pub(super) async fn list_timeline_contents(
             let id = candidate.id;
             let stored_at = snapshots.inventory.objects.stored_at.get(&id);
             let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
-            BaseSnapshot { id, available_at, is_intact: candidate.proof.is_sound() }
+            BaseSnapshot { id, available_at, is_intact: candidate.proof.is_healthy() }
         };
         let bases = exclude_after_rollback(
             snapshots.candidates.iter().filter(is_in_timeline).map(to_base).collect(),
@@ -129,8 +131,8 @@ impl TimelineContents {
 
     /// Returns the snapshots that the changes depend on: the first usable snapshot of each
     /// contiguous range in `ranges`, and the newest snapshot.
-    fn required_bases(&self, ranges: &[Held]) -> Vec<SnapshotId> {
-        let first_base_of = |(first, last): &Held| {
+    fn required_bases(&self, ranges: &[RevisionSpan]) -> Vec<SnapshotId> {
+        let first_base_of = |(first, last): &RevisionSpan| {
             let is_usable =
                 |base: &&BaseSnapshot| (first.0 - 1..=last.0).contains(&base.id.revision().0);
             let usable_bases = || self.bases.iter().filter(is_usable);
@@ -148,7 +150,7 @@ impl TimelineContents {
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable.
-pub async fn needed(
+pub async fn required_snapshots(
     repository: &Repository,
     cluster: &ClusterName,
     snapshots: KnownSnapshots<'_>,
@@ -161,7 +163,7 @@ pub async fn needed(
         segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
         let segments = read_heads(repository, segments).await?;
         let heads = segments.iter().filter_map(|segment| segment.head.as_ref().ok());
-        let ranges = runs(heads.map(|head| (head.first, head.last)));
+        let ranges = contiguous_ranges(heads.map(|head| (head.first, head.last)));
         required.extend(timeline.required_bases(&ranges));
     }
 

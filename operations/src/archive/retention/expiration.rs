@@ -15,9 +15,9 @@ use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use serde_json::Map;
 
 use super::dependencies::{KnownSnapshots, OldSegments, list_timeline_contents};
-use super::holds::{extend_for_archive, is_of_archive, new_archive_hold};
+use super::holds::{extend_for_archive, is_archive_hold, new_archive_hold};
 use crate::archive::reading::coverage;
-use crate::archive::reading::timeline_records::is_damage;
+use crate::archive::reading::timeline_records::is_corruption;
 
 /// The period for which changes are retained, which determines how long base snapshots are held.
 #[derive(Debug, Clone, Copy)]
@@ -54,7 +54,7 @@ impl RetentionWindow {
     ) -> Result<(), RepositoryError> {
         let until = self.now + (self.now - self.since) + self.margin;
         let update = |state| match state {
-            Some(HoldState::Holds(hold)) if !is_of_archive(&hold) => {
+            Some(HoldState::Holds(hold)) if !is_archive_hold(&hold) => {
                 Some(extend_for_archive(hold, Some(until)))
             }
             None | Some(HoldState::Expired(_) | HoldState::Holds(_)) => {
@@ -220,7 +220,9 @@ async fn delete_segments(
     let mut withheld = 0;
     for segment in segments {
         match repository.delete_segment(segment).await {
-            Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => withheld += 1,
+            Err(error) if error.store_fault().is_some_and(StoreFault::is_protected) => {
+                withheld += 1;
+            }
             deleted => drop(deleted?),
         }
     }
@@ -242,7 +244,7 @@ async fn find_merged_segments(
     for (from, to) in packs.iter().zip(packs.iter().skip(1)) {
         let Some(pack) = segments.get(*from).filter(|_| to - from > 1) else { continue };
         let last = match repository.segment_head(pack).await {
-            Err(error) if is_damage(&error) => continue,
+            Err(error) if is_corruption(&error) => continue,
             head => head?.last,
         };
 
@@ -276,7 +278,7 @@ async fn segment_end(
         return Ok(segment.first);
     }
     match repository.segment_head(segment).await {
-        Err(error) if is_damage(&error) => Ok(segment.first),
+        Err(error) if is_corruption(&error) => Ok(segment.first),
         head => Ok(head?.last),
     }
 }
@@ -286,7 +288,7 @@ async fn segment_end(
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub async fn kept_by_agents(
+pub async fn infer_agent_retention(
     repository: &Repository,
     cluster: &ClusterName,
     now: DateTime<Utc>,
@@ -294,7 +296,7 @@ pub async fn kept_by_agents(
     let held_snapshot_time = |(id, state): (SnapshotId, HoldState)| {
         let HoldState::Holds(hold) = state else { return None };
         let needed_until = hold.stream.and_then(|stream| stream.needed_until);
-        let archive_expiry = hold.expires_at.filter(|_| is_of_archive(&hold));
+        let archive_expiry = hold.expires_at.filter(|_| is_archive_hold(&hold));
         needed_until.or(archive_expiry).filter(|until| *until > now).map(|_| id.time())
     };
     let oldest =
@@ -311,7 +313,7 @@ fn held_segment_ranges(
     let held_range = |(id, state): (&SnapshotId, &HoldState)| {
         let HoldState::Holds(hold) = state else { return None };
         let moments = hold.stream?.moments.filter(|moments| moments.history == history)?;
-        Some(coverage::between(segments, id.revision(), moments.last))
+        Some(coverage::candidate_segments(segments, id.revision(), moments.last))
     };
     holds.iter().filter_map(held_range).collect()
 }

@@ -92,7 +92,7 @@ pub(crate) async fn copy_hold(
 }
 
 /// Returns `true` if `hold` was placed by the change archive rather than by a user.
-pub(crate) fn is_of_archive(hold: &Hold) -> bool {
+pub(crate) fn is_archive_hold(hold: &Hold) -> bool {
     hold.of_archive.unwrap_or(hold.reason == ARCHIVE_HOLD_REASON)
 }
 
@@ -104,14 +104,14 @@ fn protects_more(hold: &Hold, other: &Hold) -> bool {
         (Some(expiry), Some(other_expiry)) => expiry > other_expiry,
         (_, None) => false,
     };
-    !is_of_archive(hold) && is_of_archive(other)
+    !is_archive_hold(hold) && is_archive_hold(other)
         || lasts_longer
         || last_revision(hold) > last_revision(other)
 }
 
 /// One holder's share of the hold on a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct HoldEntry {
     /// The protected snapshot.
     pub snapshot: SnapshotId,
     /// The user or tool that placed the hold, if recorded.
@@ -129,7 +129,7 @@ pub async fn holds_of(
     cluster: &ClusterName,
     id: SnapshotId,
     now: DateTime<Utc>,
-) -> Result<Vec<Held>, RepositoryError> {
+) -> Result<Vec<HoldEntry>, RepositoryError> {
     let state = repository.hold_of(cluster, &id, now).await?;
     Ok(state.into_iter().flat_map(|state| matching_holders(id, state, |_| true)).collect())
 }
@@ -143,7 +143,7 @@ pub async fn holds_of_moment(
     cluster: &ClusterName,
     point: &FoundMoment,
     now: DateTime<Utc>,
-) -> Result<Vec<Held>, RepositoryError> {
+) -> Result<Vec<HoldEntry>, RepositoryError> {
     let holds = repository.holds(cluster, now).await?.into_iter();
     let holders_of_point = |(id, state): (SnapshotId, HoldState)| {
         let protects_point = move |holder: &Holder| match holder.moments {
@@ -163,12 +163,12 @@ fn matching_holders(
     id: SnapshotId,
     state: HoldState,
     predicate: impl Fn(&Holder) -> bool,
-) -> Vec<Held> {
+) -> Vec<HoldEntry> {
     let candidates = match state {
-        HoldState::Holds(hold) if !is_of_archive(&hold) => holders(&hold),
+        HoldState::Holds(hold) if !is_archive_hold(&hold) => holders(&hold),
         _ => Vec::new(),
     };
-    let to_held = |holder: Holder| Held {
+    let to_held = |holder: Holder| HoldEntry {
         snapshot: id,
         by: holder.by,
         last: holder.moments.map(|moments| moments.last),
@@ -184,7 +184,7 @@ fn matching_holders(
 pub async fn release(
     repository: &Repository,
     cluster: &ClusterName,
-    released: &Held,
+    released: &HoldEntry,
     now: DateTime<Utc>,
 ) -> Result<Option<Hold>, RepositoryError> {
     let remove_holder = |state| {
@@ -206,7 +206,7 @@ pub async fn release(
         }
     };
     let remaining = repository.change_hold(cluster, &released.snapshot, now, remove_holder).await?;
-    Ok(remaining.filter(|hold| !is_of_archive(hold) && hold.holds(now)))
+    Ok(remaining.filter(|hold| !is_archive_hold(hold) && hold.is_active(now)))
 }
 
 /// Creates the hold that the archive places on a base snapshot.
@@ -232,7 +232,7 @@ pub(super) fn new_archive_hold(
 /// Merges a new hold into an existing one. If a holder protects the same recovery points again, the
 /// new entry replaces the old one.
 fn merge_holds(existing: Hold, requested: Hold) -> Hold {
-    if is_of_archive(&existing) {
+    if is_archive_hold(&existing) {
         return extend_for_archive(requested, existing.expires_at);
     }
 
@@ -286,7 +286,7 @@ fn combine_holders(holders: Vec<Holder>, hold: &Hold) -> Option<Hold> {
         created_at,
         expires_at: expiries.and_then(|expiries| expiries.into_iter().max()),
         stream: moments.map(|moments| StreamHold { moments: Some(moments), needed_until: None }),
-        of_archive: Some(!has_several && is_of_archive(hold)),
+        of_archive: Some(!has_several && is_archive_hold(hold)),
         holders: if has_several { holders } else { Vec::new() },
         ..hold.clone()
     })
@@ -414,7 +414,7 @@ mod tests {
             (None, "other words", false),
         ] {
             assert_eq!(
-                is_of_archive(&Hold { of_archive, reason: reason.into(), ..own.clone() }),
+                is_archive_hold(&Hold { of_archive, reason: reason.into(), ..own.clone() }),
                 expected
             );
         }

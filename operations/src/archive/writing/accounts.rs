@@ -18,6 +18,10 @@ use crate::Error;
 use crate::archive::reading::builder::WrittenMoment;
 use crate::archive::reading::finder::FoundMoment;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::older_accounts;
+
 /// The interval at which the member's authentication state is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two snapshots that are triggered by account changes.
@@ -123,7 +127,7 @@ impl Accounts {
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn older_accounts(
+pub fn stale_accounts_warning(
     moment: &FoundMoment,
     written: &WrittenMoment,
 ) -> Result<Option<String>, EngineError> {

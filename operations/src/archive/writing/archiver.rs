@@ -13,13 +13,17 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::changes::WatchReader;
-use crate::backup::capture::reach;
+use crate::backup::capture::connect_to_member;
 use crate::setup::settings::Settings;
 use crate::{Clock, Error};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Archived, BasePace};
+
 /// The progress of the change archive, as reported by an [`Archiver`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Archived {
+pub struct ArchiveProgress {
     /// The timeline that is being written.
     pub history: HistoryId,
     /// The last revision that is stored in the repository.
@@ -53,9 +57,9 @@ const BASE_PAUSE_FACTOR: u32 = 10;
 /// Limits the rate of base snapshots, so that a timeline that ends repeatedly does not cause
 /// back-to-back snapshots.
 #[derive(Debug, Default)]
-pub struct BasePace(Mutex<Option<Instant>>);
+pub struct BaseSnapshotThrottle(Mutex<Option<Instant>>);
 
-impl BasePace {
+impl BaseSnapshotThrottle {
     /// Runs `snapshot`, unless the previous snapshot was taken too recently.
     ///
     /// # Errors
@@ -120,7 +124,7 @@ pub struct Archiver<'a> {
     /// Called with the HashKV that one or more members reported for a revision.
     pub compared: &'a (dyn Fn(&StreamHash) + Send + Sync),
     /// Called with the archive's progress after each flush.
-    pub hear: &'a (dyn Fn(Archived) + Send + Sync),
+    pub hear: &'a (dyn Fn(ArchiveProgress) + Send + Sync),
     /// Called when changes that were reported as archived are no longer in the repository.
     pub report_lost: &'a (dyn Fn(&Error) + Send + Sync),
 }
@@ -163,7 +167,7 @@ impl Archiver<'_> {
         let options = self.settings.own_member()?;
         for member in members {
             let attempt = async {
-                let (client, _) = reach(&member, &options).await.ok()?;
+                let (client, _) = connect_to_member(&member, &options).await.ok()?;
                 let status = client.status().await.ok()?;
                 Some((client, status))
             };

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_node::{Change, Watch, Watched};
+use etcdr_node::{Change, Watch, WatchEvent};
 use etcdr_repository::{PackedBlocks, Recipients, SealedSegment, SigningKey};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::segment::{Encoded, Encoder, Received, deletion};
+use etcdr_restore_engine::segment::{EncodedSegment, Encoder, ReceiveTime, deletion};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{RowSum, SegmentHead};
 use tokio::task::spawn_blocking;
@@ -230,9 +230,9 @@ impl RowBuffer {
         &self,
         metadata: &str,
         write_block: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
-    ) -> Result<Encoded, Error> {
+    ) -> Result<EncodedSegment, Error> {
         let mut encoder = Encoder::default();
-        let mut times = Vec::<Received>::new();
+        let mut times = Vec::<ReceiveTime>::new();
         for row in &self.rows {
             encoder.row(row.key, &row.message)?;
             encoder.full_blocks().try_for_each(|block| write_block(&block))?;
@@ -244,7 +244,7 @@ impl RowBuffer {
                     && millis >= previous.millis.saturating_add(TIME_RESOLUTION_MILLIS)
             });
             if needs_entry {
-                times.push(Received { revision, millis, late: row.is_late });
+                times.push(ReceiveTime { revision, millis, late: row.is_late });
             }
         }
 
@@ -406,19 +406,19 @@ impl<'a> WatchReader<'a> {
         received
     }
 
-    fn receive(&mut self, response: Watched) -> Result<(), Error> {
+    fn receive(&mut self, response: WatchEvent) -> Result<(), Error> {
         match response {
-            Watched::Begun { revision, .. } => self.caught_up = revision,
-            Watched::Compacted(revision) => {
+            WatchEvent::Begun { revision, .. } => self.caught_up = revision,
+            WatchEvent::Compacted(revision) => {
                 return Err(Error::NoBase {
                     why: format!("etcd has compacted all revisions before revision {revision}"),
                 });
             }
-            Watched::TooLarge => {
+            WatchEvent::TooLarge => {
                 let why = "a watch response from etcd exceeds the size limit";
                 return Err(Error::NoBase { why: why.to_owned() });
             }
-            Watched::Changes(changes) => {
+            WatchEvent::Changes(changes) => {
                 let now = self.record_heartbeat();
                 let caught_up =
                     if self.was_suspended { Revision(i64::MAX) } else { self.caught_up };

@@ -18,7 +18,7 @@ use super::spool::{Spool, is_storage_outage};
 use super::timeline_start::{ActiveTimeline, StartReason};
 use super::witness::{Witness, WitnessQueue};
 use crate::Error;
-use crate::archive::reading::timeline_records::is_damage;
+use crate::archive::reading::timeline_records::is_corruption;
 
 /// The maximum number of revisions that a running watch may fall behind. etcd's watches fall behind
 /// above about 10,000 changes per second, and at this lag etcd delays writes by 0.2 s.
@@ -74,11 +74,16 @@ async fn sleep_unless_stopped(duration: Duration, stop: &mut StopSignal) {
 impl<'a> Archiver<'a> {
     /// Archives changes until `stop` becomes `true`, and then writes the remaining changes. After a
     /// failure, calls `on_failure` and resumes where the archive ends.
-    pub async fn keep_on(&'a self, stop: StopSignal, on_failure: &(dyn Fn(&Error) + Sync)) {
+    pub async fn run_until_stopped(
+        &'a self,
+        stop: StopSignal,
+        on_failure: &(dyn Fn(&Error) + Sync),
+    ) {
         self.resume(&mut Backlog::default(), stop, on_failure).await;
     }
 
-    /// Like [`Archiver::keep_on`], for a caller that restarts archiving with a new configuration.
+    /// Like [`Archiver::run_until_stopped`], for a caller that restarts archiving with a new
+    /// configuration.
     ///
     /// Changes that cannot be stored before this method returns are left in `backlog`, and the next
     /// call stores them first. Always end the call through `stop`, because dropping the future
@@ -245,7 +250,7 @@ impl<'a> Archiver<'a> {
         match error {
             Error::NoBase { why } => Ok(StartReason::Gap(why)),
             Error::Parted { .. } => Ok(StartReason::Diverged(error.to_string())),
-            Error::Repository(error) if is_damage(&error) => {
+            Error::Repository(error) if is_corruption(&error) => {
                 let why = format!("the change archive is corrupt ({error})");
                 if self.has_many_recent_timelines(session).await? {
                     let why = format!(

@@ -14,7 +14,10 @@ use tokio::time::{Instant, timeout};
 
 use super::archiver::{Archiver, other_voting_members};
 use crate::Error;
-use crate::backup::capture::{Answer, MemberHash, PATIENCE, hash_at, keeps_hashes, reach, weigh};
+use crate::backup::capture::{
+    ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, caches_compaction_hashes, compare_hashes,
+    connect_to_member, hash_at,
+};
 
 /// The minimum time between two hashes that the members must compute. It also delays the first
 /// hash, because an agent in a restart loop would otherwise block writes on every start.
@@ -80,7 +83,7 @@ impl HashChecker {
         let comparison = if is_due {
             collect_hashes(client, options, last, |_| true).await
         } else if let Some(cached_revision) = self.cached_revision.take() {
-            collect_hashes(client, options, cached_revision, keeps_hashes).await
+            collect_hashes(client, options, cached_revision, caches_compaction_hashes).await
         } else {
             None
         };
@@ -120,13 +123,13 @@ async fn collect_hashes(
 
     for member in other_voting_members(client, own_id).await {
         let request = async {
-            let (client, _) = reach(&member, options).await.ok()?;
+            let (client, _) = connect_to_member(&member, options).await.ok()?;
             if !is_supported(&client.status().await.ok()?.version) {
                 return None;
             }
             hash_at(&client, revision).await.ok()
         };
-        match timeout(PATIENCE, request).await {
+        match timeout(ETCD_QUERY_TIMEOUT, request).await {
             Ok(Some(reply)) => answers.push(answer_from_reply(&reply)),
             _ => tracing::debug!(
                 member = %member.id,
@@ -136,9 +139,9 @@ async fn collect_hashes(
     }
 
     // The majority determines the correct hash. Without a majority, the watched member does.
-    let verdict = weigh(revision, own_id, &answers);
-    let right = *verdict.sources(own_id).first()?.first()?;
-    let reported = verdict.seen_from(right).hash_kv?;
+    let verdict = compare_hashes(revision, own_id, &answers);
+    let right = *verdict.groups_to_save(own_id).first()?.first()?;
+    let reported = verdict.for_source(right).hash_kv?;
     for other in &reported.dissented {
         let other = other.member_id;
         tracing::error!(
@@ -153,7 +156,7 @@ async fn collect_hashes(
     Some((own_id, StreamHash { revision, compact_revision, hash, agreed, dissented }))
 }
 
-fn answer_from_reply(reply: &HashKvReply) -> Answer {
+fn answer_from_reply(reply: &HashKvReply) -> HashResponse {
     let HashKvReply { member_id, compact_revision, hash, .. } = *reply;
-    Answer { member: member_id, result: Ok(MemberHash { compact_revision, hash }) }
+    HashResponse { member: member_id, result: Ok(MemberHash { compact_revision, hash }) }
 }

@@ -18,7 +18,7 @@ use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
 use serde_json::Map;
 use tokio::time::{Instant, timeout};
 
-use super::archiver::{ArchiveSession, Archived, Archiver, ResumePosition, newest_timeline};
+use super::archiver::{ArchiveProgress, ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::RowBuffer;
 use super::housekeeping::Housekeeper;
 use super::leases::LeaseTracker;
@@ -29,8 +29,10 @@ use super::spool::{Spool, try_request};
 use super::witness::Witness;
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
-use crate::archive::reading::timeline_records::{FoundRecord, is_damage, record_of};
-use crate::backup::capture::keeps_hashes;
+use crate::archive::reading::timeline_records::{
+    ResolvedRecord, is_corruption, read_timeline_record,
+};
+use crate::backup::capture::caches_compaction_hashes;
 use crate::setup::state::SeenChanges;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
@@ -144,7 +146,7 @@ impl ArchiveWriter {
         let ResumePosition { history, base, start_after, newest_head } = position;
         let cluster = archiver.settings.config.cluster.clone();
         let keys = SegmentKeys::load(archiver, &repository).await?;
-        let resolved = record_of(&repository, &cluster, history).await?;
+        let resolved = read_timeline_record(&repository, &cluster, history).await?;
 
         let started_by =
             resolved.as_ref().map(|resolved| (&resolved.record.by, resolved.record.begun_at));
@@ -167,7 +169,7 @@ impl ArchiveWriter {
             client,
             status,
             history,
-            beginning: resolved.map(|FoundRecord { record, .. }| HistoryBeginning {
+            beginning: resolved.map(|ResolvedRecord { record, .. }| HistoryBeginning {
                 base: record.base,
                 after: record.after,
             }),
@@ -252,7 +254,7 @@ impl ArchiveWriter {
     /// only the result of the last listing, and the loss of later changes would never be reported.
     fn save_durable_revision(&self, archiver: &Archiver<'_>) {
         let Some(beginning) = &self.beginning else { return };
-        Memory::of(archiver.settings).note_changes(SeenChanges {
+        Memory::from_settings(archiver.settings).note_changes(SeenChanges {
             repository_id: self.repository.id().to_owned(),
             cluster: self.cluster.clone(),
             history: self.history,
@@ -322,8 +324,9 @@ impl ArchiveWriter {
     async fn refresh_compaction(&mut self) -> Result<(), Error> {
         let previous = self.compactions.latest();
         if self.compactions.refresh(&self.client).await? {
-            self.hash_checker
-                .record_compaction(previous.filter(|_| keeps_hashes(&self.status.version)));
+            self.hash_checker.record_compaction(
+                previous.filter(|_| caches_compaction_hashes(&self.status.version)),
+            );
         }
         Ok(())
     }
@@ -336,7 +339,7 @@ impl ArchiveWriter {
         let last_received = self.pending.last_revision().unwrap_or(self.written_revision);
         let current =
             self.observed.map_or(last_received, |(current, _)| current.max(last_received));
-        (archiver.hear)(Archived {
+        (archiver.hear)(ArchiveProgress {
             history: self.history,
             durable: self.durable_revision,
             behind: (current.0 - self.durable_revision.0).max(0),
@@ -364,7 +367,7 @@ impl ArchiveWriter {
                 PeerSegments::Absent
             } else {
                 match self.adopt_peer_segments(archiver).await {
-                    Err(Error::Repository(error)) if self.is_draining && is_damage(&error) => {
+                    Err(Error::Repository(error)) if self.is_draining && is_corruption(&error) => {
                         return self.write_pending_as_merged(archiver, error.into()).await;
                     }
                     peer_segments => peer_segments?,
@@ -601,7 +604,7 @@ impl ArchiveWriter {
             let housekeeper = &mut self.housekeeper;
             let cleanup = async {
                 // Another agent may have stored a shorter merged segment under the same key.
-                let stored = repository.head_in_place_of(&segment).await?;
+                let stored = repository.stored_segment_head(&segment).await?;
                 let merged_range = (batch.first, stored.last.min(batch.last));
                 housekeeper.run_after_merge(archiver, repository, self.history, merged_range).await
             };

@@ -297,12 +297,13 @@ impl Spool {
 async fn is_fully_stored(repository: &Repository, head: &SegmentHead) -> Result<bool, Error> {
     let before = Revision(head.first.0 - 1);
     let listed = repository.segments(&head.cluster, head.history).await?;
-    let candidates = listed.get(coverage::between(&listed, before, head.last)).unwrap_or_default();
+    let candidates =
+        listed.get(coverage::candidate_segments(&listed, before, head.last)).unwrap_or_default();
 
     let stored = read_heads(repository, candidates.to_vec()).await?;
     let heads = stored.iter().filter_map(|segment| segment.head.as_ref().ok());
     let ranges: Vec<_> = heads.map(|head| (head.first, head.last)).collect();
-    Ok(coverage::way(&ranges, before, head.last).is_ok())
+    Ok(coverage::find_path(&ranges, before, head.last).is_ok())
 }
 
 #[cfg(test)]

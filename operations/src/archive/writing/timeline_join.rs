@@ -12,7 +12,9 @@ use crate::Error;
 use crate::archive::reading::base_snapshots::{is_continuation, log_position};
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::recovery_point::{FoundMoment, MomentName};
-use crate::archive::reading::timeline_records::{FoundRecord, is_damage, record_of};
+use crate::archive::reading::timeline_records::{
+    ResolvedRecord, is_corruption, read_timeline_record,
+};
 
 /// The maximum number of segments before the newest one that are compared with the member.
 const MAX_COMPARED_SEGMENTS: usize = 16;
@@ -40,11 +42,8 @@ impl<'a> Archiver<'a> {
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become
         // the newest again.
-        if self
-            .last_timeline(repository)
-            .await?
-            .is_some_and(|last| last.cluster_id != history.cluster_id)
-        {
+        let last_archived = self.last_timeline(repository).await?;
+        if last_archived.is_some_and(|last| last.cluster_id != history.cluster_id) {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
 
@@ -56,7 +55,8 @@ impl<'a> Archiver<'a> {
         let (start_after, last) = match &newest_head {
             Some(head) => (Revision(head.first.0 - 1), head.last),
             None => {
-                let Some(resolved) = record_of(repository, cluster, history).await? else {
+                let Some(resolved) = read_timeline_record(repository, cluster, history).await?
+                else {
                     return no_base(format!("timeline {history} no longer exists"));
                 };
                 let base = resolved.record.base.revision();
@@ -126,7 +126,7 @@ impl<'a> Archiver<'a> {
         let earlier = segments.iter().rev().filter(is_recent).take(MAX_COMPARED_SEGMENTS);
         for segment in earlier.filter(|segment| segment.first > compacted) {
             match session.repository.segment_head(segment).await {
-                Err(error) if is_damage(&error) => {}
+                Err(error) if is_corruption(&error) => {}
                 // Another agent has just merged this segment.
                 Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
                 head => heads.extend(Some(head?).filter(|head| head.last <= newest.last)),
@@ -168,16 +168,16 @@ impl<'a> Archiver<'a> {
         let now = (self.clock)();
         let cluster = &self.settings.config.cluster;
 
-        if let Some(FoundRecord { record, problem: Some(why) }) =
-            record_of(repository, cluster, history).await?
+        if let Some(ResolvedRecord { record, problem: Some(why) }) =
+            read_timeline_record(repository, cluster, history).await?
             && (self.rank)() == 0
         {
             tracing::warn!(%history, why, "rewriting the timeline record");
-            repository.mend_history(&record).await?;
+            repository.repair_history(&record).await?;
         }
 
         let finder = Finder::new(repository, cluster, identities, now);
-        match finder.find_of(history, MomentName::Now).await {
+        match finder.find_in_timeline(history, MomentName::Now).await {
             Err(Error::NotCovered { .. }) => {
                 Err(Error::NoBase { why: "the change archive has a gap".to_owned() })
             }

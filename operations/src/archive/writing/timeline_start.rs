@@ -10,9 +10,9 @@ use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline}
 use super::changes::WatchReader;
 use crate::Error;
 use crate::archive::reading::finder::Finder;
-use crate::archive::reading::timeline_records::{is_damage, record_of};
+use crate::archive::reading::timeline_records::{is_corruption, read_timeline_record};
 use crate::archive::retention::expiration::RetentionWindow;
-use crate::setup::settings::{Settings, each_further};
+use crate::setup::settings::{Settings, query_secondaries_in_background};
 
 /// The maximum number of segment headers searched for the last hash that the members agreed on.
 /// This covers more than a day of merged segments.
@@ -51,7 +51,7 @@ impl<'a> Archiver<'a> {
             repository.segments(cluster, history).await?.iter().rev().take(MAX_SEARCHED_HEADERS)
         {
             let head = match repository.segment_head(segment).await {
-                Err(error) if is_damage(&error) => continue,
+                Err(error) if is_corruption(&error) => continue,
                 head => head?,
             };
             let is_unanimous =
@@ -61,7 +61,7 @@ impl<'a> Archiver<'a> {
             }
         }
 
-        let resolved = record_of(repository, cluster, history).await?;
+        let resolved = read_timeline_record(repository, cluster, history).await?;
         Ok(resolved.map(|resolved| resolved.record.base.revision()).unwrap_or_default())
     }
 
@@ -90,7 +90,7 @@ impl<'a> Archiver<'a> {
         let Some(earlier) = histories.iter().rev().nth(MAX_TIMELINES_PER_HOUR) else {
             return Ok(false);
         };
-        let record = record_of(&session.repository, cluster, *earlier).await?;
+        let record = read_timeline_record(&session.repository, cluster, *earlier).await?;
         Ok(record.is_some_and(|resolved| now - resolved.record.begun_at < TimeDelta::hours(1)))
     }
 
@@ -236,7 +236,7 @@ async fn newest_in_replicas(
     now: DateTime<Utc>,
 ) -> Option<(HistoryId, Revision)> {
     let cluster = &settings.config.cluster;
-    let lookups = each_further(settings, |replica| async move {
+    let lookups = query_secondaries_in_background(settings, |replica| async move {
         let mut histories = replica.histories(cluster).await?;
         histories.retain(|history| history.cluster_id == cluster_id);
         let Some(newest) = histories.last().copied() else { return Ok(None) };

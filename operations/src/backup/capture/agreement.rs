@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use etcdr_schemas::manifest::{Dissent, HashKv, Unasked};
 use etcdr_schemas::{MemberId, Revision};
 
-use super::query::NoAnswer;
+use super::query::FailedQuery;
 
 /// The result of requesting one member's hash.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct HashResponse {
     pub(crate) member: MemberId,
     /// The member's hash, or the reason why there is none.
     pub(crate) result: Result<MemberHash, MissingHash>,
@@ -23,7 +23,7 @@ pub(crate) struct Answer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MissingHash {
     /// The request failed unexpectedly, which needs attention.
-    Failed(NoAnswer),
+    Failed(FailedQuery),
     /// The member cannot or need not provide a hash, or is already known to be unreachable.
     Skipped(String),
 }
@@ -43,7 +43,7 @@ pub(crate) struct HashVerdict {
     /// The reasons to mark the snapshot as suspect.
     pub(crate) suspect_reasons: Vec<String>,
     /// The queries that failed unexpectedly.
-    pub(crate) failed_queries: Vec<NoAnswer>,
+    pub(crate) failed_queries: Vec<FailedQuery>,
     /// The members with comparable hashes, grouped by hash. The largest group comes first.
     groups: Vec<HashGroup>,
 }
@@ -57,7 +57,7 @@ struct HashGroup {
 
 impl HashVerdict {
     /// Creates the verdict for a comparison that did not run because a preceding query failed.
-    pub(crate) fn from_failed_query(failure: NoAnswer) -> Self {
+    pub(crate) fn from_failed_query(failure: FailedQuery) -> Self {
         Self { failed_queries: vec![failure], ..Self::default() }
     }
 
@@ -71,7 +71,7 @@ impl HashVerdict {
     ///
     /// If there is a majority, this is only the majority. Otherwise it is every group, starting
     /// with the one that contains `source`. The list is empty if no hashes were compared.
-    pub(crate) fn sources(&self, source: MemberId) -> Vec<Vec<MemberId>> {
+    pub(crate) fn groups_to_save(&self, source: MemberId) -> Vec<Vec<MemberId>> {
         let groups = self.groups.iter().map(|group| group.members.clone());
         if self.has_majority() {
             return groups.take(1).collect();
@@ -83,7 +83,7 @@ impl HashVerdict {
     }
 
     /// Returns this verdict as it applies to a snapshot taken from `source`.
-    pub(crate) fn seen_from(&self, source: MemberId) -> Self {
+    pub(crate) fn for_source(&self, source: MemberId) -> Self {
         let mut verdict = self.clone();
         let Some(hash_kv) = &mut verdict.hash_kv else { return verdict };
 
@@ -141,7 +141,11 @@ impl HashGroup {
 }
 
 /// Compares the members' hashes at `revision`, for a snapshot taken from `source`.
-pub(crate) fn weigh(revision: Revision, source: MemberId, responses: &[Answer]) -> HashVerdict {
+pub(crate) fn compare_hashes(
+    revision: Revision,
+    source: MemberId,
+    responses: &[HashResponse],
+) -> HashVerdict {
     let mut members_by_hash: BTreeMap<MemberHash, Vec<MemberId>> = BTreeMap::new();
     let mut unknown = Vec::new();
     let mut failed_queries = Vec::new();
@@ -185,7 +189,7 @@ pub(crate) fn weigh(revision: Revision, source: MemberId, responses: &[Answer]) 
     let hash_kv = HashKv { revision, compact_revision, hash, agreed, dissented, unknown };
     let verdict =
         HashVerdict { hash_kv: Some(hash_kv), suspect_reasons: Vec::new(), failed_queries, groups };
-    verdict.seen_from(source)
+    verdict.for_source(source)
 }
 
 /// Describes a member whose hash differs from that of the saved majority.
@@ -210,16 +214,16 @@ fn most_common_hash(
 
 #[cfg(test)]
 mod tests {
-    use super::super::query::Question;
+    use super::super::query::OptionalQuery;
     use super::*;
 
-    fn response(member: u64, compact_revision: i64, hash: u32) -> Answer {
-        Answer { member: MemberId(member), result: Ok(MemberHash { compact_revision, hash }) }
+    fn response(member: u64, compact_revision: i64, hash: u32) -> HashResponse {
+        HashResponse { member: MemberId(member), result: Ok(MemberHash { compact_revision, hash }) }
     }
 
     #[test]
     fn members_with_equal_hashes_agree() {
-        let verdict = weigh(
+        let verdict = compare_hashes(
             Revision(9),
             MemberId(2),
             &[response(1, 4, 77), response(2, 4, 77), response(3, 4, 77)],
@@ -232,7 +236,7 @@ mod tests {
     #[test]
     fn source_in_the_minority_is_suspect() {
         let responses = [response(1, 4, 77), response(2, 4, 78), response(3, 4, 77)];
-        let verdict = weigh(Revision(9), MemberId(2), &responses);
+        let verdict = compare_hashes(Revision(9), MemberId(2), &responses);
         let hash_kv = verdict.hash_kv.unwrap();
         assert_eq!(hash_kv.hash, 78, "what is saved is what agrees with the source");
         assert_eq!(hash_kv.dissented.len(), 2);
@@ -246,10 +250,10 @@ mod tests {
     #[test]
     fn majority_is_saved_and_the_mismatching_member_is_reported() {
         let responses = [response(1, 4, 77), response(2, 4, 78), response(3, 4, 77)];
-        let verdict = weigh(Revision(9), MemberId(2), &responses);
-        assert_eq!(verdict.sources(MemberId(2)), [[MemberId(1), MemberId(3)]]);
+        let verdict = compare_hashes(Revision(9), MemberId(2), &responses);
+        assert_eq!(verdict.groups_to_save(MemberId(2)), [[MemberId(1), MemberId(3)]]);
 
-        let majority_verdict = verdict.seen_from(MemberId(3));
+        let majority_verdict = verdict.for_source(MemberId(3));
         let hash_kv = majority_verdict.hash_kv.as_ref().unwrap();
         assert_eq!((hash_kv.hash, hash_kv.agreed.len()), (77, 2));
         assert_eq!(hash_kv.dissented, [Dissent { member_id: MemberId(2), hash: 78 }]);
@@ -261,12 +265,13 @@ mod tests {
 
     #[test]
     fn without_a_majority_every_group_is_saved_as_suspect() {
-        let verdict = weigh(Revision(9), MemberId(2), &[response(1, -1, 1), response(2, -1, 2)]);
+        let verdict =
+            compare_hashes(Revision(9), MemberId(2), &[response(1, -1, 1), response(2, -1, 2)]);
         assert!(!verdict.has_majority());
-        assert_eq!(verdict.sources(MemberId(2)), [[MemberId(2)], [MemberId(1)]]);
+        assert_eq!(verdict.groups_to_save(MemberId(2)), [[MemberId(2)], [MemberId(1)]]);
 
         for (member, hash) in [(1, 1), (2, 2)] {
-            let group_verdict = verdict.seen_from(MemberId(member));
+            let group_verdict = verdict.for_source(MemberId(member));
             assert_eq!(group_verdict.hash_kv.unwrap().hash, hash);
             assert!(
                 group_verdict.suspect_reasons[0].contains("no majority"),
@@ -278,7 +283,8 @@ mod tests {
 
     #[test]
     fn different_compact_revision_is_not_a_mismatch() {
-        let verdict = weigh(Revision(9), MemberId(1), &[response(1, 4, 1), response(2, 3, 2)]);
+        let verdict =
+            compare_hashes(Revision(9), MemberId(1), &[response(1, 4, 1), response(2, 3, 2)]);
         let hash_kv = verdict.hash_kv.unwrap();
         assert!(hash_kv.dissented.is_empty() && verdict.suspect_reasons.is_empty());
         assert_eq!(hash_kv.unknown.len(), 1);
@@ -286,10 +292,10 @@ mod tests {
 
     #[test]
     fn failed_query_is_not_counted_as_agreement() {
-        let failure = NoAnswer::new(Question::HashKv(MemberId(1)), "connection refused");
+        let failure = FailedQuery::new(OptionalQuery::HashKv(MemberId(1)), "connection refused");
         let response =
-            Answer { member: MemberId(1), result: Err(MissingHash::Failed(failure.clone())) };
-        let verdict = weigh(Revision(9), MemberId(1), &[response]);
+            HashResponse { member: MemberId(1), result: Err(MissingHash::Failed(failure.clone())) };
+        let verdict = compare_hashes(Revision(9), MemberId(1), &[response]);
         assert!(verdict.hash_kv.is_none());
         assert_eq!(verdict.failed_queries, [failure]);
     }

@@ -11,9 +11,9 @@ use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
 use super::agreement::{self, HashVerdict, MissingHash};
 use super::hash_requests::{self, HashCandidate};
-use super::health::Health;
+use super::health::ClusterHealth;
 use super::policy::{self, AgreementPolicy, ComparisonPlan};
-use super::source::Source;
+use super::source::SourceMember;
 
 /// The comparison state that the cluster's most recent snapshot manifest records.
 #[derive(Debug, Clone, Default)]
@@ -77,8 +77,8 @@ pub(crate) struct Comparison {
 
 /// Compares the members' hashes, using the method that `policy` selects.
 pub(crate) async fn compare_members(
-    source: &Source,
-    health: &Health,
+    source: &SourceMember,
+    health: &ClusterHealth,
     policy: &AgreementPolicy,
     previous: PreviousComparison,
     now: DateTime<Utc>,
@@ -87,7 +87,7 @@ pub(crate) async fn compare_members(
     let last_full = previous.last_full.as_ref();
     let ComparisonPlan { method, reason } =
         policy::plan_comparison(policy, last_full, bytes_in_use, now);
-    let expected_stall = policy::stall(last_full, bytes_in_use);
+    let expected_stall = policy::estimate_write_stall(last_full, bytes_in_use);
 
     let empty = Comparison {
         verdict: HashVerdict::default(),
@@ -105,7 +105,7 @@ pub(crate) async fn compare_members(
     let Some(status) = source.status() else {
         return skipped("the source member did not report its member ID".to_owned());
     };
-    if let Some(quorum) = health.lost() {
+    if let Some(quorum) = health.lost_quorum() {
         return skipped(quorum.to_string());
     }
 
@@ -120,7 +120,7 @@ pub(crate) async fn compare_members(
                 hash_requests::query_full_hashes(&candidates, revision, timeout).await;
             responses.extend(unreachable_responses(health));
 
-            let verdict = agreement::weigh(revision, status.member_id, &responses);
+            let verdict = agreement::compare_hashes(revision, status.member_id, &responses);
             let slowest_duration = is_complete(&verdict, &candidates).then_some(slowest);
             if verdict.hash_kv.is_some() {
                 Comparison { verdict, method, slowest_duration, ..empty }
@@ -143,19 +143,19 @@ fn is_complete(verdict: &HashVerdict, candidates: &[HashCandidate<'_>]) -> bool 
 }
 
 /// Returns a response without a hash for each member that is already known to be unreachable.
-fn unreachable_responses(health: &Health) -> impl Iterator<Item = agreement::Answer> {
-    health.unasked.iter().filter_map(|failure| {
-        let member = failure.silent_member()?;
+fn unreachable_responses(health: &ClusterHealth) -> impl Iterator<Item = agreement::HashResponse> {
+    health.failed_queries.iter().filter_map(|failure| {
+        let member = failure.unreachable_member()?;
         let result = Err(MissingHash::Skipped(failure.reason.clone()));
-        Some(agreement::Answer { member, result })
+        Some(agreement::HashResponse { member, result })
     })
 }
 
 /// Compares the hashes that the members cached during compaction. `empty` is the result to return,
 /// with an added reason, if no comparison is possible.
 async fn compare_cached_hashes(
-    source: &Source,
-    health: &Health,
+    source: &SourceMember,
+    health: &ClusterHealth,
     candidates: &[HashCandidate<'_>],
     empty: Comparison,
 ) -> Comparison {
@@ -167,7 +167,7 @@ async fn compare_cached_hashes(
         Comparison { reason: Some(reason), ..empty.clone() }
     };
 
-    let Some(source_id) = source.member() else { return empty };
+    let Some(source_id) = source.member_id() else { return empty };
     let voters = health.members.iter().filter(|member| !member.learner).count();
     if voters < 2 {
         return skipped("there is no other member to compare with");
@@ -196,7 +196,7 @@ async fn compare_cached_hashes(
     let mut responses = hashes.responses;
     responses.extend(unreachable_responses(health));
 
-    let verdict = agreement::weigh(hashes.revision, source_id, &responses);
+    let verdict = agreement::compare_hashes(hashes.revision, source_id, &responses);
     let computed = hashes.computed;
     if verdict.hash_kv.is_some() {
         Comparison { verdict, method: AgreementKind::Cached, computed, ..empty }
@@ -207,9 +207,9 @@ async fn compare_cached_hashes(
 
 impl Comparison {
     /// Returns this comparison as it applies to a snapshot taken from `source`.
-    pub(crate) fn for_source(&self, source: &Source) -> Self {
-        let verdict = match source.member() {
-            Some(member) => self.verdict.seen_from(member),
+    pub(crate) fn for_source(&self, source: &SourceMember) -> Self {
+        let verdict = match source.member_id() {
+            Some(member) => self.verdict.for_source(member),
             None => self.verdict.clone(),
         };
         Self { verdict, ..self.clone() }

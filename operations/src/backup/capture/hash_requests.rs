@@ -19,10 +19,12 @@ use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{EtcdVersion, MemberId, Revision};
 use tokio::time::{Instant, sleep};
 
-use super::agreement::{Answer, MemberHash, MissingHash};
-use super::health::Health;
-use super::query::{NoAnswer, PATIENCE, Question, ask, run_query_with_timeout};
-use super::source::Source;
+use super::agreement::{HashResponse, MemberHash, MissingHash};
+use super::health::ClusterHealth;
+use super::query::{
+    ETCD_QUERY_TIMEOUT, FailedQuery, OptionalQuery, run_query, run_query_with_timeout,
+};
+use super::source::SourceMember;
 
 /// A reachable member whose hash may be requested.
 pub(crate) struct HashCandidate<'a> {
@@ -45,8 +47,8 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 /// Returns the reachable members in query order: the source first, except that the leader is always
 /// last.
 pub(crate) fn hash_candidates<'a>(
-    source: &'a Source,
-    health: &'a Health,
+    source: &'a SourceMember,
+    health: &'a ClusterHealth,
 ) -> Vec<HashCandidate<'a>> {
     let source_member = source.status().map(|status| (&source.client, status));
     let others = health.others.iter().map(|member| (&member.client, &member.status));
@@ -72,7 +74,7 @@ pub(crate) async fn query_full_hashes(
     candidates: &[HashCandidate<'_>],
     revision: Revision,
     timeout: Duration,
-) -> (Vec<Answer>, Duration) {
+) -> (Vec<HashResponse>, Duration) {
     let mut responses = Vec::new();
     let mut slowest = Duration::ZERO;
 
@@ -81,7 +83,7 @@ pub(crate) async fn query_full_hashes(
         let result = match candidate.skip_reason() {
             Some(reason) => Err(MissingHash::Skipped(reason)),
             None => {
-                let query = Question::HashKv(candidate.member);
+                let query = OptionalQuery::HashKv(candidate.member);
                 let request = hash_at(candidate.client, revision);
                 let reply = run_query_with_timeout(query, timeout, request).await;
                 reply.map(to_member_hash).map_err(MissingHash::Failed)
@@ -91,7 +93,7 @@ pub(crate) async fn query_full_hashes(
         if result.is_ok() {
             slowest = slowest.max(start.elapsed());
         }
-        responses.push(Answer { member: candidate.member, result });
+        responses.push(HashResponse { member: candidate.member, result });
     }
     (responses, slowest)
 }
@@ -101,7 +103,7 @@ pub(crate) async fn query_full_hashes(
 pub(crate) struct CachedHashes {
     /// The revision of the compaction whose hashes were requested.
     pub(crate) revision: Revision,
-    pub(crate) responses: Vec<Answer>,
+    pub(crate) responses: Vec<HashResponse>,
     /// The members that had no cached hash for the latest compaction, and had to compute one.
     pub(crate) computed: Option<ComputedHashes>,
 }
@@ -148,7 +150,7 @@ pub(crate) async fn query_cached_hashes(
             }
             _ => {}
         }
-        latest_responses.push(Answer { member: candidate.member, result });
+        latest_responses.push(HashResponse { member: candidate.member, result });
         if preceding_compaction.is_some() {
             break;
         }
@@ -167,7 +169,7 @@ pub(crate) async fn query_cached_hashes(
             Some(reason) => Err(MissingHash::Skipped(reason)),
             None => candidate.query_compaction_hash(revision).await,
         };
-        responses.push(Answer { member: candidate.member, result });
+        responses.push(HashResponse { member: candidate.member, result });
     }
     CachedHashes { revision, responses, computed }
 }
@@ -187,13 +189,13 @@ impl HashCandidate<'_> {
     /// Returns the reason why this member cannot provide a cached hash, if any.
     pub(crate) fn cached_skip_reason(&self) -> Option<String> {
         let too_old = || format!("etcd {} does not cache compaction hashes", self.version);
-        self.skip_reason().or_else(|| (!keeps_hashes(&self.version)).then(too_old))
+        self.skip_reason().or_else(|| (!caches_compaction_hashes(&self.version)).then(too_old))
     }
 
     /// Requests the hash of the compaction at `revision`. The member responds from its cache, but
     /// may compute the hash if this is the latest compaction.
     async fn query_compaction_hash(&self, revision: Revision) -> Result<MemberHash, MissingHash> {
-        let query = Question::HashKv(self.member);
+        let query = OptionalQuery::HashKv(self.member);
         let request = async {
             match self.client.hash_kv(Some(revision)).await {
                 Ok(reply) => Ok(Some(reply)),
@@ -202,7 +204,7 @@ impl HashCandidate<'_> {
             }
         };
 
-        match ask(query, request).await {
+        match run_query(query, request).await {
             Ok(Some(reply)) => Ok(to_member_hash(reply)),
             Ok(None) => Err(MissingHash::Skipped(format!(
                 "the member has no cached hash for the compaction at revision {revision}"
@@ -213,7 +215,7 @@ impl HashCandidate<'_> {
 }
 
 /// Returns `true` if this etcd version caches reliable hashes of its compactions.
-pub(crate) fn keeps_hashes(version: &str) -> bool {
+pub(crate) fn caches_compaction_hashes(version: &str) -> bool {
     version.parse().is_ok_and(|version: EtcdVersion| version >= MIN_HASH_CACHE_VERSION)
 }
 
@@ -242,11 +244,13 @@ pub async fn hash_at(client: &Client, revision: Revision) -> Result<HashKvReply,
 }
 
 /// Returns the source member's compact revision, or `None` if it has never been compacted.
-pub(crate) async fn query_compact_revision(source: &Source) -> Result<Option<Revision>, NoAnswer> {
-    ask(Question::CompactRevision, source.client.compact_revision(None)).await
+pub(crate) async fn query_compact_revision(
+    source: &SourceMember,
+) -> Result<Option<Revision>, FailedQuery> {
+    run_query(OptionalQuery::CompactRevision, source.client.compact_revision(None)).await
 }
 
 /// Returns the timeout for one member's full hash, given the expected duration of the request.
 pub(crate) fn full_hash_timeout(expected: Duration) -> Duration {
-    expected.saturating_mul(8).max(PATIENCE * 2)
+    expected.saturating_mul(8).max(ETCD_QUERY_TIMEOUT * 2)
 }

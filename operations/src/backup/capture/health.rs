@@ -8,9 +8,9 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
 use futures_util::future::join_all;
 
-use super::query::{NoAnswer, PATIENCE, Question, ask};
-use super::quorum::{self, Read, Voices};
-use super::source::Source;
+use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalQuery, run_query};
+use super::quorum::{self, ReadOutcome, VoterResponses};
+use super::source::SourceMember;
 use super::v2_store;
 
 /// The maximum number of client URLs to try for each member.
@@ -20,7 +20,7 @@ const MAX_CLIENT_URLS: usize = 8;
 const MAX_MEMBERS: usize = 32;
 
 /// The state of the cluster immediately before a snapshot.
-pub(crate) struct Health {
+pub(crate) struct ClusterHealth {
     /// The cluster's members, or an empty list if the query failed.
     pub(crate) members: Vec<Member>,
     /// The active alarms.
@@ -32,9 +32,9 @@ pub(crate) struct Health {
     /// The members that responded, excluding the source member.
     pub(crate) others: Vec<ReachableMember>,
     /// The queries that failed.
-    pub(crate) unasked: Vec<NoAnswer>,
+    pub(crate) failed_queries: Vec<FailedQuery>,
     /// Whether the source member did not respond to any query, not even with a rejection.
-    pub(crate) silent: bool,
+    pub(crate) is_source_unresponsive: bool,
     /// Whether the source member has keys in etcd's v2 store.
     pub(crate) v2_keys: bool,
     /// Warnings about v2 keys, alarms and errors that the source member reports.
@@ -48,17 +48,17 @@ pub(crate) struct ReachableMember {
     pub(crate) status: Status,
 }
 
-impl Health {
+impl ClusterHealth {
     /// Returns the quorum status if the cluster is known to have lost quorum.
-    pub(crate) fn lost(&self) -> Option<Quorum> {
+    pub(crate) fn lost_quorum(&self) -> Option<Quorum> {
         self.quorum.filter(|quorum| !quorum.held)
     }
 
     /// Returns the reasons to mark a snapshot at `snapshot_revision` as suspect: lost quorum, a
     /// lagging source member, or a CORRUPT alarm. A failed query is not such a reason.
-    pub(crate) fn suspicions(&self, snapshot_revision: Revision) -> Vec<String> {
+    pub(crate) fn suspect_reasons(&self, snapshot_revision: Revision) -> Vec<String> {
         let mut reasons = Vec::new();
-        if let Some(quorum) = self.lost() {
+        if let Some(quorum) = self.lost_quorum() {
             reasons.push(format!("{quorum}; unreachable members may have newer data"));
         }
 
@@ -86,35 +86,36 @@ impl Health {
 ///
 /// The source member serves the linearizable read only after it has applied all earlier writes. A
 /// snapshot stream that is opened afterwards therefore contains at least that revision.
-pub(crate) async fn examine(source: &Source) -> Health {
-    let mut failures: Vec<NoAnswer> = source.status.as_ref().err().cloned().into_iter().collect();
+pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
+    let mut failures: Vec<FailedQuery> =
+        source.status.as_ref().err().cloned().into_iter().collect();
     let (revision, alarms, members, v2_keys) = tokio::join!(
         query_linearizable_revision(source),
         query_alarms(source),
         // A linearizable list would need quorum, and a slightly stale list is good enough.
-        ask(Question::Members, source.client.member_list(false)),
+        run_query(OptionalQuery::Members, source.client.member_list(false)),
         v2_store::has_v2_keys(source),
     );
 
     let got_no_response =
-        |failure: Option<&NoAnswer>| failure.is_some_and(|failure| !failure.is_rejected);
+        |failure: Option<&FailedQuery>| failure.is_some_and(|failure| !failure.is_rejected);
     let is_unresponsive = got_no_response(source.status.as_ref().err())
         && got_no_response(revision.as_ref().err())
         && got_no_response(alarms.as_ref().err())
         && got_no_response(members.as_ref().err());
     let read_outcome = match &revision {
-        Ok(_) => Read::Answered,
-        Err(failure) if failure.is_rejected => Read::NotAsked,
-        Err(_) => Read::Failed,
+        Ok(_) => ReadOutcome::Answered,
+        Err(failure) if failure.is_rejected => ReadOutcome::NotAsked,
+        Err(_) => ReadOutcome::Failed,
     };
 
-    let mut record_failure = |failure: NoAnswer| failures.push(failure);
+    let mut record_failure = |failure: FailedQuery| failures.push(failure);
     let revision = revision.map_err(&mut record_failure).ok();
     let alarms = alarms.map_err(&mut record_failure).ok();
     let members = members.map_err(&mut record_failure).unwrap_or_default();
 
     let (others, member_failures) = query_other_members(source, &members).await;
-    let quorum = quorum::judge(read_outcome, count_voters(source, &members, &others));
+    let quorum = quorum::evaluate_quorum(read_outcome, count_voters(source, &members, &others));
     failures.extend(member_failures);
 
     let status = source.status();
@@ -128,14 +129,14 @@ pub(crate) async fn examine(source: &Source) -> Health {
         }
     }
 
-    Health {
+    ClusterHealth {
         revision: cluster_revision(revision, &others),
         members,
         alarms,
         quorum,
         others,
-        unasked: failures,
-        silent: is_unresponsive,
+        failed_queries: failures,
+        is_source_unresponsive: is_unresponsive,
         v2_keys,
         warnings,
     }
@@ -143,19 +144,19 @@ pub(crate) async fn examine(source: &Source) -> Health {
 
 /// Reads the cluster's current revision. Fails immediately if the member has no leader, because the
 /// read would only time out.
-async fn query_linearizable_revision(source: &Source) -> Result<Revision, NoAnswer> {
+async fn query_linearizable_revision(source: &SourceMember) -> Result<Revision, FailedQuery> {
     match source.has_leader() {
-        Some(false) => Err(NoAnswer::new(Question::LinearizableRead, NO_LEADER_REASON)),
-        _ => ask(Question::LinearizableRead, source.client.current_revision()).await,
+        Some(false) => Err(FailedQuery::new(OptionalQuery::LinearizableRead, NO_LEADER_REASON)),
+        _ => run_query(OptionalQuery::LinearizableRead, source.client.current_revision()).await,
     }
 }
 
 /// Lists the active alarms. Fails immediately if the member has no leader, because listing alarms
 /// requires consensus.
-async fn query_alarms(source: &Source) -> Result<Vec<Alarm>, NoAnswer> {
+async fn query_alarms(source: &SourceMember) -> Result<Vec<Alarm>, FailedQuery> {
     match source.has_leader() {
-        Some(false) => Err(NoAnswer::new(Question::Alarms, NO_LEADER_REASON)),
-        _ => ask(Question::Alarms, source.client.alarms()).await,
+        Some(false) => Err(FailedQuery::new(OptionalQuery::Alarms, NO_LEADER_REASON)),
+        _ => run_query(OptionalQuery::Alarms, source.client.alarms()).await,
     }
 }
 
@@ -186,12 +187,16 @@ fn cluster_revision(linearizable: Option<Revision>, others: &[ReachableMember]) 
 }
 
 /// Counts the voting members and those that responded, and checks if any member reports a leader.
-fn count_voters(source: &Source, members: &[Member], others: &[ReachableMember]) -> Voices {
+fn count_voters(
+    source: &SourceMember,
+    members: &[Member],
+    others: &[ReachableMember],
+) -> VoterResponses {
     let is_voter = |id: MemberId| members.iter().any(|member| member.id == id && !member.learner);
     let statuses = source.status().into_iter().chain(others.iter().map(|member| &member.status));
     let has_leader: Vec<bool> = statuses.clone().map(|status| status.leader.is_some()).collect();
 
-    Voices {
+    VoterResponses {
         voters: members.iter().filter(|member| !member.learner).count(),
         answering: statuses.filter(|status| is_voter(status.member_id)).count(),
         leader: (!has_leader.is_empty()).then(|| has_leader.contains(&true)),
@@ -201,15 +206,15 @@ fn count_voters(source: &Source, members: &[Member], others: &[ReachableMember])
 /// Queries the status of all members except the source concurrently. Returns the members that
 /// responded, and the failures of the rest.
 async fn query_other_members(
-    source: &Source,
+    source: &SourceMember,
     members: &[Member],
-) -> (Vec<ReachableMember>, Vec<NoAnswer>) {
-    let source_id = source.member();
+) -> (Vec<ReachableMember>, Vec<FailedQuery>) {
+    let source_id = source.member_id();
     let others = members.iter().filter(|member| Some(member.id) != source_id).take(MAX_MEMBERS);
     let queries = others.map(|member| async move {
-        let query = Question::MemberStatus(member.id);
+        let query = OptionalQuery::MemberStatus(member.id);
         let request = async {
-            let (client, options) = reach(member, &source.options).await?;
+            let (client, options) = connect_to_member(member, &source.options).await?;
             let status = client.status().await?;
             if status.member_id == member.id {
                 Ok(ReachableMember { client, options, status })
@@ -217,9 +222,9 @@ async fn query_other_members(
                 Err(ReachError::Other(options.endpoint, status.member_id))
             }
         };
-        let result = tokio::time::timeout(PATIENCE, request).await;
+        let result = tokio::time::timeout(ETCD_QUERY_TIMEOUT, request).await;
         let result = result.unwrap_or(Err(ReachError::Late));
-        result.map_err(|error| NoAnswer::new(query, error.to_string()))
+        result.map_err(|error| FailedQuery::new(query, error.to_string()))
     });
 
     let mut reachable = Vec::new();
@@ -249,7 +254,7 @@ pub enum ReachError {
     #[error("a different member ({1}) responded at {0}")]
     Other(String, MemberId),
     /// The member did not respond within the timeout.
-    #[error("timed out after {} s", PATIENCE.as_secs())]
+    #[error("timed out after {} s", ETCD_QUERY_TIMEOUT.as_secs())]
     Late,
     /// The member has been removed from the cluster.
     #[error("the member was removed from the cluster")]
@@ -260,7 +265,7 @@ pub enum ReachError {
 ///
 /// # Errors
 /// Returns the error for the last URL tried, or the reason why the member has no client URL.
-pub async fn reach(
+pub async fn connect_to_member(
     member: &Member,
     options: &ConnectOptions,
 ) -> Result<(Client, ConnectOptions), ReachError> {
@@ -270,8 +275,8 @@ pub async fn reach(
     };
 
     for url in member.client_urls.iter().take(MAX_CLIENT_URLS) {
-        let mut options = options.at(url);
-        options.dial_timeout = options.dial_timeout.min(PATIENCE);
+        let mut options = options.with_endpoint(url);
+        options.dial_timeout = options.dial_timeout.min(ETCD_QUERY_TIMEOUT);
         match Client::connect(&options).await {
             Ok(client) => return Ok((client, options)),
             Err(error) => last_error = error.into(),

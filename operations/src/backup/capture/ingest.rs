@@ -80,7 +80,7 @@ pub(crate) async fn store_stream<E: Into<Error>>(
     let mut upload = repository.begin_image(cluster, seal, started_at, nonce, tap).await?;
     let copy = copy_stream(&mut upload, stream, progress, pace);
     let copy_result = match pace {
-        Some(pace) => pace.bound(copy).await,
+        Some(pace) => pace.with_time_limit(copy).await,
         None => copy.await,
     };
     if let Err(error) = copy_result {
@@ -134,7 +134,7 @@ async fn copy_stream<E: Into<Error>>(
         if let Some(pace) = pace {
             // Count the chunk before writing it. etcd's transaction ends with the last chunk,
             // however slow the storage backend is.
-            pace.taken(chunk_len).await;
+            pace.throttle(chunk_len).await;
         }
         upload.write(chunk).await.map_err(unwrap_scanner_error)?;
     }

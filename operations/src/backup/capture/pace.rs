@@ -68,7 +68,7 @@ impl Pace {
     /// Returns the time for which the stream, and thus etcd's read transaction, has been open.
     /// Returns zero before the stream is opened.
     #[must_use]
-    pub fn held(&self) -> Duration {
+    pub fn stream_duration(&self) -> Duration {
         let state = self.lock();
         let elapsed_so_far = || state.opened.map(|(opened_at, _)| opened_at.elapsed());
         state.final_duration.or_else(elapsed_so_far).unwrap_or_default()
@@ -81,7 +81,7 @@ impl Pace {
     }
 
     /// Starts the stream's timer. Call this immediately before requesting the snapshot.
-    pub(crate) fn opening(&self) {
+    pub(crate) fn start_timer(&self) {
         let mut state = self.lock();
         state.opened = Some((Instant::now(), u64::MAX));
         state.received_bytes = 0;
@@ -89,14 +89,14 @@ impl Pace {
     }
 
     /// Records the total size of the stream in bytes, once etcd has reported it.
-    pub(crate) fn opened(&self, total: u64) {
+    pub(crate) fn set_total_bytes(&self, total: u64) {
         let mut state = self.lock();
         let opened_at = state.opened.map_or_else(Instant::now, |(opened_at, _)| opened_at);
         state.opened = Some((opened_at, total));
     }
 
     /// Records that `bytes` bytes were received, and waits until the limits allow reading more.
-    pub(crate) async fn taken(&self, bytes: u64) {
+    pub(crate) async fn throttle(&self, bytes: u64) {
         let rate_limit_end = {
             let mut state = self.lock();
             let now = self.created_at.elapsed();
@@ -126,7 +126,7 @@ impl Pace {
     ///
     /// # Errors
     /// Returns [`Error::HeldTooLong`] if the time limit is exceeded, or the error from `work`.
-    pub(crate) async fn bound<T>(
+    pub(crate) async fn with_time_limit<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {

@@ -28,7 +28,7 @@ impl AgreementPolicy {
     /// Creates a policy from the `agreement` settings. `in_window` specifies whether the current
     /// time is within the configured window.
     #[must_use]
-    pub const fn of(config: &AgreementConfig, in_window: bool) -> Self {
+    pub const fn new(config: &AgreementConfig, in_window: bool) -> Self {
         let full_every = config.full_every.0;
         let max_stall = config.max_stall.0;
         Self { asked: None, full_every, max_stall, in_window }
@@ -51,7 +51,10 @@ const GIB: u64 = 1 << 30;
 
 /// Estimates the time for which a full HashKV blocks writes on the slowest member, by scaling the
 /// duration of the last full comparison to the current database size.
-pub(crate) fn stall(last_full: Option<&FullAgreement>, bytes_in_use: u64) -> Duration {
+pub(crate) fn estimate_write_stall(
+    last_full: Option<&FullAgreement>,
+    bytes_in_use: u64,
+) -> Duration {
     let measured = last_full.and_then(|last| Some((last.slowest_ms?, last.db_size_in_use?)));
     let (sample_millis, sample_bytes) = match measured {
         // Do not extrapolate from a small database, because that would multiply the fixed costs.
@@ -86,7 +89,7 @@ pub(crate) fn plan_comparison(
         return cached(format!("the last full comparison was only {age} ago"));
     }
 
-    let stall = stall(last_full, bytes_in_use);
+    let stall = estimate_write_stall(last_full, bytes_in_use);
     if stall > policy.max_stall && !policy.in_window {
         return cached(format!(
             "a full comparison would block writes for about {} ms, which exceeds \
@@ -106,7 +109,7 @@ mod tests {
     use super::*;
 
     fn policy(asked: Option<AgreementKind>, in_window: bool) -> AgreementPolicy {
-        AgreementPolicy { asked, ..AgreementPolicy::of(&AgreementConfig::default(), in_window) }
+        AgreementPolicy { asked, ..AgreementPolicy::new(&AgreementConfig::default(), in_window) }
     }
 
     fn last_full(hours_ago: i64, slowest_ms: u64, in_use: u64, dissent: bool) -> FullAgreement {

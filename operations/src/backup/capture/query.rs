@@ -11,11 +11,11 @@ use etcdr_schemas::manifest::UnaskedQuestion;
 
 /// The timeout for one optional query. Queries of the same kind run concurrently, so together they
 /// delay a snapshot by a few seconds at most.
-pub const PATIENCE: Duration = Duration::from_secs(2);
+pub const ETCD_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An optional etcd query that accompanies a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum OptionalQuery {
     /// The status of the source member.
     Status,
     /// The list of cluster members.
@@ -32,7 +32,7 @@ pub(crate) enum Question {
     HashKv(MemberId),
 }
 
-impl Question {
+impl OptionalQuery {
     /// Returns the code that identifies this query in a manifest.
     const fn code(self) -> &'static str {
         match self {
@@ -72,25 +72,25 @@ impl Question {
 
 /// An optional etcd query that failed or timed out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NoAnswer {
+pub(crate) struct FailedQuery {
     /// The query that failed.
-    pub(crate) question: Question,
+    pub(crate) query: OptionalQuery,
     /// The error message.
     pub(crate) reason: String,
     /// Whether etcd rejected the request, in which case a retry would not help.
     pub(crate) is_rejected: bool,
 }
 
-impl NoAnswer {
+impl FailedQuery {
     /// Creates a failure that is not a rejection by etcd.
-    pub(crate) fn new(question: Question, reason: impl Into<String>) -> Self {
-        Self { question, reason: reason.into(), is_rejected: false }
+    pub(crate) fn new(question: OptionalQuery, reason: impl Into<String>) -> Self {
+        Self { query: question, reason: reason.into(), is_rejected: false }
     }
 
     /// Returns the ID of the unreachable member if this failure is from a member status query.
-    pub(crate) fn silent_member(&self) -> Option<MemberId> {
-        match self.question {
-            Question::MemberStatus(member) => Some(member),
+    pub(crate) fn unreachable_member(&self) -> Option<MemberId> {
+        match self.query {
+            OptionalQuery::MemberStatus(member) => Some(member),
             _ => None,
         }
     }
@@ -98,42 +98,42 @@ impl NoAnswer {
     /// Converts this failure to an entry of the manifest's `unasked` list.
     pub(crate) fn to_manifest_entry(&self) -> UnaskedQuestion {
         let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
-        let question = self.question.code().to_owned();
-        UnaskedQuestion { question, member_id: self.question.member(), reason }
+        let question = self.query.code().to_owned();
+        UnaskedQuestion { question, member_id: self.query.member(), reason }
     }
 
     /// Formats this failure as a message for the user.
-    pub(crate) fn sentence(&self) -> String {
-        format!("{}: {}", self.question.failure_summary(), self.reason)
+    pub(crate) fn render_text(&self) -> String {
+        format!("{}: {}", self.query.failure_summary(), self.reason)
     }
 }
 
 /// The maximum length of a failure reason in a manifest, in characters.
 const MAX_REASON_CHARS: usize = 500;
 
-/// Awaits `request` for at most [`PATIENCE`], and attributes any failure to `query`.
-pub(crate) async fn ask<T>(
-    query: Question,
+/// Awaits `request` for at most [`ETCD_QUERY_TIMEOUT`], and attributes any failure to `query`.
+pub(crate) async fn run_query<T>(
+    query: OptionalQuery,
     request: impl Future<Output = Result<T, NodeError>>,
-) -> Result<T, NoAnswer> {
-    run_query_with_timeout(query, PATIENCE, request).await
+) -> Result<T, FailedQuery> {
+    run_query_with_timeout(query, ETCD_QUERY_TIMEOUT, request).await
 }
 
 /// Awaits `request` for at most `timeout`, and attributes any failure to `query`.
 pub(crate) async fn run_query_with_timeout<T>(
-    query: Question,
+    query: OptionalQuery,
     timeout: Duration,
     request: impl Future<Output = Result<T, NodeError>>,
-) -> Result<T, NoAnswer> {
+) -> Result<T, FailedQuery> {
     match tokio::time::timeout(timeout, request).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => {
             let is_rejected = is_rejection(&error);
-            Err(NoAnswer { question: query, reason: error.to_string(), is_rejected })
+            Err(FailedQuery { query, reason: error.to_string(), is_rejected })
         }
         Err(_) => {
             let reason = format!("timed out after {} s", timeout.as_secs_f32());
-            Err(NoAnswer { question: query, reason, is_rejected: false })
+            Err(FailedQuery { query, reason, is_rejected: false })
         }
     }
 }

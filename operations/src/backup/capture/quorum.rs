@@ -2,9 +2,13 @@
 
 use etcdr_schemas::Quorum;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Read, Voices, judge};
+
 /// The outcome of a linearizable read, which succeeds only with quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Read {
+pub enum ReadOutcome {
     /// The read succeeded.
     Answered,
     /// The read timed out, or etcd was unable to serve it.
@@ -15,7 +19,7 @@ pub enum Read {
 
 /// A summary of the responses from a cluster's voting members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Voices {
+pub struct VoterResponses {
     /// The number of voting members, or 0 if the member list is unknown.
     pub voters: usize,
     /// The number of voting members that responded.
@@ -30,16 +34,16 @@ pub struct Voices {
 /// no leader. A member that reports a leader is therefore evidence of quorum, unless the read
 /// failed and no majority of the voters responded.
 #[must_use]
-pub fn judge(read: Read, responses: Voices) -> Option<Quorum> {
-    let Voices { voters, answering, leader } = responses;
+pub fn evaluate_quorum(read: ReadOutcome, responses: VoterResponses) -> Option<Quorum> {
+    let VoterResponses { voters, answering, leader } = responses;
     let has_majority = answering.saturating_mul(2) > voters;
     let held = match (read, leader) {
-        (Read::Answered, _) => true,
+        (ReadOutcome::Answered, _) => true,
         (_, Some(false)) => false,
-        (Read::NotAsked, Some(true)) => true,
-        (Read::Failed, Some(true)) => voters == 0 || has_majority,
-        (Read::Failed, None) if voters > 0 && !has_majority => false,
-        (Read::Failed | Read::NotAsked, None) => return None,
+        (ReadOutcome::NotAsked, Some(true)) => true,
+        (ReadOutcome::Failed, Some(true)) => voters == 0 || has_majority,
+        (ReadOutcome::Failed, None) if voters > 0 && !has_majority => false,
+        (ReadOutcome::Failed | ReadOutcome::NotAsked, None) => return None,
     };
 
     let to_u64 = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
@@ -52,7 +56,7 @@ mod tests {
 
     #[test]
     fn quorum_is_derived_from_read_outcome_leader_and_responding_voters() {
-        use Read::{Answered, Failed, NotAsked};
+        use ReadOutcome::{Answered, Failed, NotAsked};
         let table = [
             // Read, voters, answering, leader, expected.
             (Answered, 3, 1, Some(true), Some(true)), // this host cannot reach the others
@@ -72,7 +76,7 @@ mod tests {
         ];
 
         for (read, voters, answering, leader, expected) in table {
-            let quorum = judge(read, Voices { voters, answering, leader });
+            let quorum = evaluate_quorum(read, VoterResponses { voters, answering, leader });
             let held = quorum.map(|quorum| quorum.held);
             assert_eq!(held, expected, "{read:?} {voters} {answering} {leader:?}");
         }

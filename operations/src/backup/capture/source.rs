@@ -7,7 +7,7 @@ use etcdr_schemas::MemberId;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::query::{NoAnswer, Question, ask};
+use super::query::{FailedQuery, OptionalQuery, run_query};
 use crate::Error;
 
 /// The time to wait for the remaining endpoints after the first one has connected, so that an
@@ -15,21 +15,21 @@ use crate::Error;
 const REMAINING_ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection to the member from which a snapshot is taken.
-pub(crate) struct Source {
+pub(crate) struct SourceMember {
     pub(crate) client: Client,
     pub(crate) options: ConnectOptions,
     /// The member's status, or the reason why the status query failed.
-    pub(crate) status: Result<Status, NoAnswer>,
+    pub(crate) status: Result<Status, FailedQuery>,
 }
 
-impl Source {
+impl SourceMember {
     /// Returns the member's status, or `None` if the status query failed.
     pub(crate) fn status(&self) -> Option<&Status> {
         self.status.as_ref().ok()
     }
 
     /// Returns the member's ID, or `None` if the status query failed.
-    pub(crate) fn member(&self) -> Option<MemberId> {
+    pub(crate) fn member_id(&self) -> Option<MemberId> {
         self.status().map(|status| status.member_id)
     }
 
@@ -40,7 +40,7 @@ impl Source {
 
     /// Opens the snapshot stream. If the member has not responded to any query (`is_unresponsive`),
     /// the request is also limited by the command timeout.
-    pub(crate) async fn open(
+    pub(crate) async fn open_snapshot_stream(
         &self,
         is_unresponsive: bool,
         stall_timeout: Duration,
@@ -61,7 +61,10 @@ impl Source {
 ///
 /// # Errors
 /// Returns the error of the first endpoint if no connection succeeds.
-pub(crate) async fn choose(endpoints: Vec<ConnectOptions>, max_lag: u64) -> Result<Source, Error> {
+pub(crate) async fn choose_member(
+    endpoints: Vec<ConnectOptions>,
+    max_lag: u64,
+) -> Result<SourceMember, Error> {
     let indexed_endpoints = endpoints.into_iter().enumerate();
     let mut pending: FuturesUnordered<_> = indexed_endpoints
         .map(|(index, options)| async move {
@@ -93,7 +96,7 @@ pub(crate) async fn choose(endpoints: Vec<ConnectOptions>, max_lag: u64) -> Resu
     errors.sort_by_key(|(index, _)| *index);
     let first_error = errors.into_iter().next().map(|(_, error)| Error::Node(error));
 
-    let revision = |source: &Source| source.status().map(|status| status.revision.0);
+    let revision = |source: &SourceMember| source.status().map(|status| status.revision.0);
     let highest_revision =
         candidates.iter().filter_map(|(_, source)| revision(source)).max().unwrap_or(0);
     candidates
@@ -107,10 +110,10 @@ pub(crate) async fn choose(endpoints: Vec<ConnectOptions>, max_lag: u64) -> Resu
 }
 
 /// Connects to an endpoint and queries its status. Only a failed connection is an error.
-async fn connect(options: ConnectOptions) -> Result<Source, etcdr_node::Error> {
+async fn connect(options: ConnectOptions) -> Result<SourceMember, etcdr_node::Error> {
     let client = Client::connect(&options).await?;
-    let status = ask(Question::Status, client.status()).await;
-    Ok(Source { client, options, status })
+    let status = run_query(OptionalQuery::Status, client.status()).await;
+    Ok(SourceMember { client, options, status })
 }
 
 /// Returns a sort key by which the best source member comes first.

@@ -5,8 +5,8 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{EtcdVersion, Notice, NoticeKind};
 use serde_json::Value;
 
-use super::query::PATIENCE;
-use super::source::Source;
+use super::query::ETCD_QUERY_TIMEOUT;
+use super::source::SourceMember;
 
 /// The last minor version of etcd 3 that can serve the v2 API.
 const LAST_MINOR_WITH_V2: u16 = 5;
@@ -15,13 +15,13 @@ const UNAUTHORIZED_CODE: u64 = 110;
 
 /// Returns `true` if the member serves the v2 API and has keys in it. A failed request yields
 /// `false`, because most members do not serve that API and a gRPC proxy cannot.
-pub(super) async fn has_v2_keys(source: &Source) -> bool {
+pub(super) async fn has_v2_keys(source: &SourceMember) -> bool {
     let version = source.status().and_then(|status| status.version.parse::<EtcdVersion>().ok());
     if version.is_none_or(|version| version.minor > LAST_MINOR_WITH_V2) {
         return false;
     }
 
-    let response = tokio::time::timeout(PATIENCE, read_v2_root(&source.options)).await;
+    let response = tokio::time::timeout(ETCD_QUERY_TIMEOUT, read_v2_root(&source.options)).await;
     matches!(response, Ok(Ok(body)) if indicates_v2_usage(&body))
 }
 

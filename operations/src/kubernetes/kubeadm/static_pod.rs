@@ -50,7 +50,7 @@ impl StaticPod {
     }
 
     /// Parses a manifest that was saved with a snapshot.
-    pub(crate) fn saved(file: &HostFile) -> Option<Self> {
+    pub(crate) fn from_host_file(file: &HostFile) -> Option<Self> {
         let FileContent::Bytes(bytes) = &file.content else { return None };
         Self::parse(str::from_utf8(bytes).ok()?)
     }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
-    Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Proof,
-    Repository, WriteCondition, layout, newest,
+    Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Repository,
+    VerificationStatus, WriteCondition, layout, newest,
 };
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -67,7 +67,8 @@ pub(super) async fn prepare(
     let query = history::HistoryQuery { ids: &ids, resume, now };
     let names = objects.reports.iter().rev().copied();
     let history = history::read(repository, cluster, names, query).await?;
-    let damaged = history.proofs().into_iter().filter(|(_, proof)| *proof == Proof::Damaged);
+    let damaged =
+        history.proofs().into_iter().filter(|(_, proof)| *proof == VerificationStatus::Damaged);
     let damaged = damaged.map(|(id, _)| id).collect();
     let AuditHistory { verified, unfinished, findings: report_findings, .. } = history;
     findings.extend(report_findings);
@@ -205,7 +206,7 @@ async fn check_metadata(
     facts.only_in_secondaries = secondary_only.newest;
     if let Some(ledger) = ledger {
         facts.pruned = sequence::deleted_chains(&facts.manifests, &ledger).count();
-        findings.extend(ledger.unusable_pages.into_iter().map(verify::unreadable));
+        findings.extend(ledger.unusable_pages.into_iter().map(verify::unusable_page_finding));
     }
     Ok((inventory.objects, facts, findings))
 }
@@ -273,8 +274,8 @@ async fn check_change_archive(
 
     match read.await {
         Ok((histories, gone)) => {
-            let mut findings = check::surface(&histories, &objects.ids);
-            findings.extend(check::missing(&gone, &findings));
+            let mut findings = check::check_headers(&histories, &objects.ids);
+            findings.extend(check::missing_change_findings(&gone, &findings));
             findings
         }
         Err(error) => {
@@ -346,9 +347,9 @@ impl Baseline {
         let mut candidates = self.facts.candidates(now);
         for candidate in &mut candidates {
             if damaged.contains(&candidate.id) {
-                candidate.proof = Proof::Damaged;
-            } else if candidate.proof.is_sound() && verified.contains_key(&candidate.id) {
-                candidate.proof = Proof::Audited;
+                candidate.proof = VerificationStatus::Damaged;
+            } else if candidate.proof.is_healthy() && verified.contains_key(&candidate.id) {
+                candidate.proof = VerificationStatus::Audited;
             }
         }
         candidates
@@ -440,7 +441,7 @@ fn newest_matching(
     candidates: &[Candidate],
     predicate: impl Fn(&Candidate) -> bool,
 ) -> Option<SnapshotId> {
-    let current = Clusters::of(candidates).current;
+    let current = Clusters::from_snapshots(candidates).current;
     newest::newest(candidates, |candidate| candidate.cluster_id == current && predicate(candidate))
         .map(|candidate| candidate.id)
 }

@@ -56,7 +56,7 @@ impl<'a> Checkpoints<'a> {
     pub(super) fn is_due(&self, now: DateTime<Utc>) -> bool {
         let elapsed_since = |then: DateTime<Utc>| now.signed_duration_since(then);
         let interval = self.interval.max(elapsed_since(self.started_at) / 20);
-        let has_spare_sequence = self.sequence.saturating_add(1) < AuditReportName::MOST;
+        let has_spare_sequence = self.sequence.saturating_add(1) < AuditReportName::MAX_SEQUENCE;
         matches!(self.destination, Destination::Repository(_))
             && !self.has_failed
             && has_spare_sequence

@@ -33,7 +33,7 @@ impl Selection {
 
     /// Returns `true` if `settings` has the same value for every option that is set.
     #[must_use]
-    pub fn fits(&self, settings: &AuditSettings) -> bool {
+    pub fn matches(&self, settings: &AuditSettings) -> bool {
         self.level.is_none_or(|level| level == settings.level)
             && self.order.is_none_or(|order| order == settings.order)
             && self.sample.is_none_or(|sample| sample == settings.sample)
@@ -196,10 +196,10 @@ mod tests {
     #[test]
     fn resumed_audit_must_match_the_selection() {
         let earlier = settings(AuditOrder::Newest, AuditSample::Count(3), 7);
-        assert!(Selection::default().fits(&earlier));
+        assert!(Selection::default().matches(&earlier));
         assert!(
             Selection { seed: Some(7), level: Some(Level::Object), ..Selection::default() }
-                .fits(&earlier)
+                .matches(&earlier)
         );
         for other in [
             Selection { level: Some(Level::Content), ..Selection::default() },
@@ -207,7 +207,7 @@ mod tests {
             Selection { sample: Some(AuditSample::All), ..Selection::default() },
             Selection { seed: Some(8), ..Selection::default() },
         ] {
-            assert!(!other.fits(&earlier), "{other:?}");
+            assert!(!other.matches(&earlier), "{other:?}");
         }
     }
 

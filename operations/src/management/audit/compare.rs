@@ -93,7 +93,7 @@ pub(super) fn deleted_during_audit(
 ) -> BTreeSet<SnapshotId> {
     let Some(ledger) = ledger else { return BTreeSet::new() };
     let unread = listed.iter().filter(|id| facts.get(id).is_none());
-    unread.filter(|id| ledger.names(id)).copied().collect()
+    unread.filter(|id| ledger.contains_snapshot(id)).copied().collect()
 }
 
 /// Returns the finding for a snapshot that was deliberately deleted during the audit.

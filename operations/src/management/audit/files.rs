@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Candidate, Proof, Repository, Taken};
+use etcdr_repository::{Candidate, Repository, SnapshotTime, VerificationStatus};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditState, FileState, Finding,
     FindingKind, Level, Severity,
 };
-use etcdr_schemas::{Diagnose, ExitCode, Hidden, NoticeKind, Progress};
+use etcdr_schemas::{Diagnose, ExitCode, NoProgress, NoticeKind, Progress};
 
 use super::checkpoints::Checkpoints;
 use super::findings::Findings;
@@ -21,8 +21,8 @@ use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
 use crate::Clock;
 use crate::snapshots::files::{
-    ClusterFiles, Fetcher, FoundFile, FreshnessCheck, MAX_FILES, MAX_OPTIONAL_BYTES, RECENT,
-    ReadBudget, target_age,
+    ClusterFiles, Fetcher, FoundFile, FreshnessCheck, MAX_FILES, MAX_OPTIONAL_BYTES,
+    MAX_RECENT_FILES, ReadBudget, target_age,
 };
 use crate::snapshots::verify;
 
@@ -95,7 +95,7 @@ pub async fn run_on_files(
     let mut checkpoints =
         Checkpoints::new(reports, &request.destination, request.checkpoint, started_at, sequence);
 
-    let no_progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let no_progress: Arc<dyn Progress> = Arc::new(NoProgress);
     let quiet_fetcher = Fetcher { progress: &no_progress, ..fetcher };
     let mut freshness = FreshnessCheck::new(quiet_fetcher, &audit.listing);
 
@@ -104,12 +104,12 @@ pub async fn run_on_files(
         let Some(id) = queue.pending.front() else { break AuditState::Complete };
         // In a resumed audit, a pending file may have been deleted in the meantime.
         let mut files = audit.listing.files.iter_mut().enumerate();
-        if let Some((position, file)) = files.find(|(_, file)| file.is(id)) {
+        if let Some((position, file)) = files.find(|(_, file)| file.has_id(id)) {
             if !budget.allows(file.facts.size, clock()) {
                 break AuditState::OutOfBudget;
             }
 
-            let freshness = (position < RECENT).then_some(&mut freshness);
+            let freshness = (position < MAX_RECENT_FILES).then_some(&mut freshness);
             let result = tokio::select! {
                 biased;
                 () = stop.wait() => break AuditState::Interrupted,
@@ -167,7 +167,7 @@ impl<'a> FileAudit<'a> {
         request: &'a AuditRequest,
         now: DateTime<Utc>,
     ) -> Result<(Self, AuditQueue), Error> {
-        let listing = repository.look(&request.cluster, MAX_FILES).await?;
+        let listing = repository.examine_files(&request.cluster, MAX_FILES).await?;
         let ids: Vec<_> = listing.complete().map(|file| file.facts.id).collect();
 
         let resume = request.resume.then_some(&request.selection);
@@ -250,21 +250,22 @@ impl<'a> FileAudit<'a> {
         // sample.
         for file in &self.listing.files {
             if let Err(error) = file.check()
-                && !queue.results.iter().any(|result| file.is(&result.id))
+                && !queue.results.iter().any(|result| file.has_id(&result.id))
             {
                 findings.add(error_finding(file, &error));
             }
         }
 
-        let newest = |predicate: fn(Proof) -> bool| {
+        let newest = |predicate: fn(VerificationStatus) -> bool| {
             candidates.iter().find(|file| predicate(file.proof)).map(|file| file.id)
         };
-        let unverified = candidates.iter().filter(|file| file.proof == Proof::ReadBack);
+        let unverified =
+            candidates.iter().filter(|file| file.proof == VerificationStatus::ReadBack);
         let inventory = AuditInventory {
             snapshots: candidates.len() as u64,
             bytes: self.listing.bytes,
-            newest: newest(Proof::is_sound),
-            newest_verified: newest(|proof| proof == Proof::Audited),
+            newest: newest(VerificationStatus::is_healthy),
+            newest_verified: newest(|proof| proof == VerificationStatus::Audited),
             never_verified: unverified.count() as u64,
             ..self.template.inventory.clone()
         };
@@ -276,20 +277,22 @@ impl<'a> FileAudit<'a> {
     fn candidates(&self, queue: &AuditQueue, now: DateTime<Utc>) -> Vec<Candidate> {
         let mut proofs = self.history.proofs();
         proofs.extend(queue.results.iter().filter_map(|result| match result.outcome {
-            AuditOutcome::Good => Some((result.id, Proof::Audited)),
-            AuditOutcome::Damaged => Some((result.id, Proof::Damaged)),
+            AuditOutcome::Good => Some((result.id, VerificationStatus::Audited)),
+            AuditOutcome::Damaged => Some((result.id, VerificationStatus::Damaged)),
             AuditOutcome::Unchecked => None,
         }));
 
         let candidate = |FoundFile { facts, .. }: &FoundFile| Candidate {
             id: facts.id,
-            taken: Taken::imported(facts.taken_at, now),
+            taken: SnapshotTime::imported(facts.taken_at, now),
             cluster_id: None,
             imported: true,
             stored_size: facts.size,
             proof: match facts.state {
-                FileState::Listed => proofs.get(&facts.id).copied().unwrap_or(Proof::ReadBack),
-                _ => Proof::Suspect,
+                FileState::Listed => {
+                    proofs.get(&facts.id).copied().unwrap_or(VerificationStatus::ReadBack)
+                }
+                _ => VerificationStatus::Suspect,
             },
         };
         self.listing.complete().map(candidate).collect()
@@ -319,7 +322,7 @@ async fn verify_file(
             Err(error) => (vec![error_finding(file, &error)], None),
         },
         Err(Error::UnusableFile { state: state @ FileState::Incomplete, reason, .. }) => {
-            file.mark(state, reason);
+            file.mark_unusable(state, reason);
             return Ok(None);
         }
         Err(error) if !error.is_permanent() => return Err(error),

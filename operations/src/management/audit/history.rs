@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{AuditReportName, Error as RepositoryError, Proof, Repository, layout};
+use etcdr_repository::{
+    AuditReportName, Error as RepositoryError, Repository, VerificationStatus, layout,
+};
 use etcdr_schemas::report::{
     AuditOutcome, AuditReport, AuditResult, AuditState, Finding, FindingKind, Level,
 };
@@ -77,7 +79,7 @@ pub(super) async fn read(
         record_times(&mut history.verified, &report, query.now, is_good);
         record_times(&mut history.damaged, &report, query.now, is_damaged);
         if !is_resume_decided
-            && query.resume.is_some_and(|selection| selection.fits(&report.settings))
+            && query.resume.is_some_and(|selection| selection.matches(&report.settings))
         {
             is_resume_decided = true;
             history.unfinished = (report.state != AuditState::Complete).then_some(report);
@@ -99,13 +101,13 @@ pub(super) struct HistoryQuery<'a> {
 
 impl AuditHistory {
     /// Returns the result of the last audit that checked each snapshot.
-    pub(super) fn proofs(&self) -> BTreeMap<SnapshotId, Proof> {
-        let good = self.verified.keys().map(|id| (*id, Proof::Audited));
+    pub(super) fn proofs(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
+        let good = self.verified.keys().map(|id| (*id, VerificationStatus::Audited));
         let damaged = self.damaged.iter().filter(|(id, damaged_at)| {
             // If both results have the same time, treat the snapshot as corrupt.
             self.verified.get(id).is_none_or(|verified_at| verified_at <= *damaged_at)
         });
-        good.chain(damaged.map(|(id, _)| (*id, Proof::Damaged))).collect()
+        good.chain(damaged.map(|(id, _)| (*id, VerificationStatus::Damaged))).collect()
     }
 }
 

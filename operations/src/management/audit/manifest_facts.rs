@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Error as RepositoryError, ExaminedManifest, Proof, Taken, layout,
+    Candidate, Error as RepositoryError, ExaminedManifest, SnapshotTime, VerificationStatus, layout,
 };
 use etcdr_schemas::manifest::{Encryption, ImageKind, Manifest, ManifestError};
 use etcdr_schemas::plural::counted;
@@ -75,10 +75,10 @@ impl ManifestFacts {
     }
 
     /// Returns the time at which the snapshot was taken, checked for plausibility against `now`.
-    pub(super) fn taken(&self, now: DateTime<Utc>) -> Taken {
+    pub(super) fn taken(&self, now: DateTime<Utc>) -> SnapshotTime {
         match self.details() {
-            Some(details) if !details.is_captured => Taken::imported(details.taken_at, now),
-            _ => Taken::captured(&self.id, self.stored_at, now),
+            Some(details) if !details.is_captured => SnapshotTime::imported(details.taken_at, now),
+            _ => SnapshotTime::captured(&self.id, self.stored_at, now),
         }
     }
 
@@ -92,7 +92,11 @@ impl ManifestFacts {
             cluster_id: details.cluster_id,
             imported: !details.is_captured,
             stored_size: details.stored_size,
-            proof: if details.is_suspect { Proof::Suspect } else { Proof::ReadBack },
+            proof: if details.is_suspect {
+                VerificationStatus::Suspect
+            } else {
+                VerificationStatus::ReadBack
+            },
         })
     }
 }
@@ -205,7 +209,7 @@ fn name_findings(
         problems
             .push(format!("the manifest refers to {image:?}, which is not this snapshot's data"));
     }
-    if !layout::names_own_pieces(manifest) {
+    if !layout::references_own_pieces(manifest) {
         problems.push("the manifest refers to the chunk list of another snapshot".to_owned());
     }
 
@@ -225,7 +229,7 @@ fn recorded_findings(manifest: &Manifest, key: &str) -> Vec<Finding> {
         findings.push(kinds::SUSPECT.at(key, reason));
     }
 
-    let mismatch_count = manifest.compared().map_or(0, |hash| hash.dissented.len());
+    let mismatch_count = manifest.compared_hashes().map_or(0, |hash| hash.dissented.len());
     if findings.is_empty() && mismatch_count > 0 {
         let message = format!("{} reported a different HashKV", counted(mismatch_count, "member"));
         findings.push(kinds::SUSPECT.at(key, message));

@@ -13,6 +13,6 @@ impl Selection {
     pub fn is_covered_by(mut self, report: &AuditReport, has_files: bool) -> bool {
         self.level.get_or_insert(if has_files { Level::Structure } else { Level::Object });
         self.sample.get_or_insert(AuditSample::All);
-        self.fits(&report.settings)
+        self.matches(&report.settings)
     }
 }

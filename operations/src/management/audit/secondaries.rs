@@ -47,7 +47,7 @@ pub(super) fn compare(
 /// Adds the snapshots of secondary repositories to the audited ones. Snapshots of another etcd
 /// cluster are excluded, because they must not make stale backups look fresh.
 pub(super) fn with_snapshots(audited: &[Candidate], others: &[Candidate]) -> Vec<Candidate> {
-    let current = Clusters::of(audited).current;
+    let current = Clusters::from_snapshots(audited).current;
     let related = others.iter().filter(|other| audited.is_empty() || other.cluster_id == current);
     audited.iter().chain(related).copied().collect()
 }

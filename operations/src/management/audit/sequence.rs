@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::ledger::{DeletedChains, Ledger};
 use etcdr_repository::newest::WINDOW;
-use etcdr_repository::{Candidate, Clusters, Proof, Taken, layout, newest};
+use etcdr_repository::{Candidate, Clusters, SnapshotTime, VerificationStatus, layout, newest};
 use etcdr_schemas::report::Finding;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
@@ -45,7 +45,7 @@ pub(super) fn findings(
     findings.extend(neighbor_findings(facts, now, &manifest_key));
 
     let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.candidate(now)).collect();
-    let interleaved = Clusters::of(&candidates).interleaved;
+    let interleaved = Clusters::from_snapshots(&candidates).interleaved;
     if !interleaved.is_empty() {
         let ids: Vec<_> = interleaved.iter().map(ToString::to_string).collect();
         let message =
@@ -53,7 +53,7 @@ pub(super) fn findings(
         findings.push(kinds::CLUSTERS_INTERLEAVE.at(cluster.to_string(), message));
     }
 
-    for fact in facts.iter().filter(|fact| matches!(fact.taken(now), Taken::Ahead { .. })) {
+    for fact in facts.iter().filter(|fact| matches!(fact.taken(now), SnapshotTime::Ahead { .. })) {
         let stored = fact.stored_at.map(|time| format!(" (stored at {time})")).unwrap_or_default();
         let message = format!(
             "the snapshot is dated {}{stored}, but the current time is {now}",
@@ -116,7 +116,7 @@ fn chain_findings(
 
         // A snapshot dated in the future has its own finding, and its position in the chain is
         // unknown.
-        let is_in_future = matches!(fact.taken(now), Taken::Ahead { .. });
+        let is_in_future = matches!(fact.taken(now), SnapshotTime::Ahead { .. });
         let chain = chains.entry(details.cluster_id).or_default();
         // Compare times rather than IDs, because IDs do not order saves within the same second.
         let oldest = *chain.oldest.get_or_insert(fact.id.time());
@@ -213,7 +213,7 @@ pub(super) fn staleness_findings(
     limits: &Limits,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
-    let clusters = Clusters::of(candidates);
+    let clusters = Clusters::from_snapshots(candidates);
     let is_interleaved = clusters.interleaved.len() > 1;
     let ids: Vec<_> = if is_interleaved {
         clusters.interleaved.into_iter().map(Some).collect()
@@ -224,7 +224,7 @@ pub(super) fn staleness_findings(
     let mut findings = Vec::new();
     for id in ids {
         let newest_verified = newest::newest(candidates, |candidate| {
-            candidate.cluster_id == id && candidate.proof == Proof::Audited
+            candidate.cluster_id == id && candidate.proof == VerificationStatus::Audited
         });
         let checks = [
             (limits.max_age, newest::restorable(candidates, id), kinds::STALE, "usable snapshot"),
@@ -558,7 +558,7 @@ mod tests {
             let mut candidates: Vec<_> =
                 facts.iter().filter_map(|fact| fact.candidate(time(6))).collect();
             let second = candidates.iter_mut().find(|candidate| candidate.id == fact(1, None).id);
-            second.into_iter().for_each(|candidate| candidate.proof = Proof::Audited);
+            second.into_iter().for_each(|candidate| candidate.proof = VerificationStatus::Audited);
             candidates
         };
         let codes = |candidates: &[Candidate], limits: Limits| -> Vec<String> {
@@ -572,7 +572,7 @@ mod tests {
         assert_eq!(codes(&intact, limits(120, 299)), ["snapshot.stale.verified"]);
 
         // Corrupt and suspect snapshots do not satisfy the age limit.
-        for proof in [Proof::Damaged, Proof::Suspect] {
+        for proof in [VerificationStatus::Damaged, VerificationStatus::Suspect] {
             let mut bad = intact.clone();
             bad[0].proof = proof;
             assert_eq!(codes(&bad, limits(120, 300)), ["snapshot.stale"], "{proof:?}");
@@ -581,7 +581,7 @@ mod tests {
         let mut ahead = chain_of(5);
         ahead.insert(0, fact(100, Some(4)));
         let mut ahead = to_candidates(&ahead);
-        ahead[0].proof = Proof::Audited;
+        ahead[0].proof = VerificationStatus::Audited;
         assert_eq!(codes(&ahead, limits(119, 300)), ["snapshot.stale"]);
         assert_eq!(codes(&ahead, limits(120, 299)), ["snapshot.stale.verified"]);
         assert_eq!(

@@ -10,7 +10,7 @@ use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::report::{
     AuditOutcome, AuditReport, AuditResult, AuditState, Finding, Level, Severity, Verdict,
 };
-use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, Progress, SnapshotId};
+use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, Progress, SnapshotId};
 
 use super::choose::{self, Budget};
 use super::manifest_facts::{ClusterFacts, ManifestState};
@@ -87,7 +87,13 @@ impl Verifier<'_> {
 
             // A snapshot that was deleted in the meantime gets no result.
             let is_good = check.as_ref().is_none_or(SnapshotCheck::is_good);
-            if !is_good && self.repository.is_gone_since(self.cluster, &id).await.unwrap_or(false) {
+            if !is_good
+                && self
+                    .repository
+                    .was_deliberately_deleted(self.cluster, &id)
+                    .await
+                    .unwrap_or(false)
+            {
                 queue.gone.push(id);
             } else if let Some(SnapshotCheck { result, is_transient_failure }) = check {
                 consecutive_failures =
@@ -150,7 +156,7 @@ impl Verifier<'_> {
             Err(error) => return Some(self.check_from_error(id, None, &error)),
         };
 
-        let no_progress: Arc<dyn Progress> = Arc::new(Hidden);
+        let no_progress: Arc<dyn Progress> = Arc::new(NoProgress);
         let manifest = &loaded.manifest;
         let scratch_dir = self.scratch_dir.map(Path::to_owned);
         let options = verify::VerifyOptions { level: self.level, scratch_dir };

@@ -53,7 +53,8 @@ pub async fn mark_files(
     let reader = CheckReader { repository: &repository, keys: &keys, now };
 
     let overview = repository.overview(&files.cluster).await?;
-    let results = reader.read_results(&files.cluster, &overview, drill_reports::MOST).await?;
+    let results =
+        reader.read_results(&files.cluster, &overview, drill_reports::MAX_REPORTS).await?;
     results.apply_to_files(files);
     Ok(())
 }
@@ -70,7 +71,7 @@ impl CheckReader<'_> {
         let Self { repository, keys, now } = *self;
         let mut results = CheckResults::default();
 
-        for (drill, stored_at) in overview.drills.iter().rev().take(drill_reports::MOST) {
+        for (drill, stored_at) in overview.drills.iter().rev().take(drill_reports::MAX_REPORTS) {
             if results.proven.len() >= max_successes {
                 break;
             }
@@ -127,12 +128,12 @@ impl CheckResults {
     /// modification are ignored.
     pub(super) fn apply_to_files(&self, files: &mut ClusterFiles) {
         for file in files.files.iter_mut().filter(|file| file.facts.reason.is_none()) {
-            let applies = |id, time| file.is(id) && time >= file.modified();
+            let applies = |id, time| file.has_id(id) && time >= file.modified();
             let proven_at =
                 self.proven.iter().find(|(id, time)| applies(id, *time)).map(|(_, time)| *time);
             let mut failures = self.damaged.iter();
             match failures.find(|(id, time, _)| applies(id, *time) && Some(*time) > proven_at) {
-                Some((.., reason)) => file.mark(FileState::Damaged, (*reason).to_owned()),
+                Some((.., reason)) => file.mark_unusable(FileState::Damaged, (*reason).to_owned()),
                 None => file.facts.proven_at = proven_at,
             }
         }

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
-use etcdr_repository::{Clusters, Overview, Proof, Recent, layout};
+use etcdr_repository::{Clusters, Overview, RecentSnapshots, VerificationStatus, layout};
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind};
 use etcdr_schemas::{
-    ClusterId, ClusterName, Diagnose as _, HasNotices as _, Hidden, Notice, NoticeKind, Progress,
+    ClusterId, ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind,
+    Progress,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{CheckReader, CheckResults};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{
-    ClusterFiles, Error, Fetcher, FileRepository, FreshnessCheck, MAX_OPTIONAL_BYTES, RECENT,
-    ReadBudget, target_age,
+    ClusterFiles, Error, Fetcher, FileRepository, FreshnessCheck, MAX_OPTIONAL_BYTES,
+    MAX_RECENT_FILES, ReadBudget, target_age,
 };
 
 /// The maximum number of clusters that are read concurrently.
@@ -66,10 +67,10 @@ pub(super) async fn read_clusters(
     let reader = CheckReader { repository: &repository, keys: &keys, now };
     // Without a state directory there is no place to unpack a file, and no cache for its revision.
     let scratch =
-        settings.state().ok().flatten().map(|state| state.file("")).filter(|dir| dir.is_dir());
+        settings.state().ok().flatten().map(|state| state.path_of("")).filter(|dir| dir.is_dir());
     let budget = &ReadBudget::new(0, if scratch.is_some() { MAX_OPTIONAL_BYTES } else { 0 });
     let scratch = &scratch.unwrap_or_default();
-    let progress: &Arc<dyn Progress> = &(Arc::new(Hidden) as _);
+    let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
     let files = files.as_ref().map(|repository| FileReader {
         fetcher: Fetcher { repository, settings, scratch, progress },
         budget,
@@ -121,13 +122,14 @@ async fn read_external_snapshots(
     checks: &CheckResults,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
-    let mut listing = files.fetcher.repository.look(&status.cluster, RECENT).await?;
+    let mut listing =
+        files.fetcher.repository.examine_files(&status.cluster, MAX_RECENT_FILES).await?;
     checks.apply_to_files(&mut listing);
     check_freshness(files, &listing, status).await;
 
     status.snapshots = listing.complete().count() as u64 + listing.older;
     status.bytes = listing.bytes;
-    let faults = listing.complete().take(RECENT).filter_map(|file| file.check().err());
+    let faults = listing.complete().take(MAX_RECENT_FILES).filter_map(|file| file.check().err());
     report_unreadable(status, &faults.map(|error| error.to_string()).collect::<Vec<_>>());
 
     let facts = listing.files.iter().map(|file| &file.facts);
@@ -178,7 +180,7 @@ async fn read_snapshots(
     status.snapshots = overview.snapshots;
     status.bytes = overview.bytes;
     let cluster = status.cluster.clone();
-    let recent = Recent::of(reader.repository, &cluster, &overview.listing, reader.now);
+    let recent = RecentSnapshots::new(reader.repository, &cluster, &overview.listing, reader.now);
 
     let window = recent.order().get(..WINDOW).unwrap_or(recent.order());
     // The revisions of one etcd cluster never decrease. If the snapshot IDs show a decrease, read
@@ -192,23 +194,23 @@ async fn read_snapshots(
         if revisions_increase && has_restorable && index >= MIN_MANIFESTS {
             break;
         }
-        let Some(mut snapshot) = recent.one(id).await? else { continue };
+        let Some(mut snapshot) = recent.load_snapshot(id).await? else { continue };
         if let Some(fault) = snapshot_fault(&snapshot, overview) {
             faults.push(format!("{id}: {fault}"));
             continue;
         }
         if checks.is_damaged(id) {
-            snapshot.candidate.proof = Proof::Damaged;
+            snapshot.candidate.proof = VerificationStatus::Damaged;
         }
         has_restorable |=
-            snapshot.candidate.proof.is_sound() && snapshot.candidate.taken.time().is_some();
+            snapshot.candidate.proof.is_healthy() && snapshot.candidate.taken.time().is_some();
         usable.push(snapshot.candidate);
     }
     report_unreadable(status, &faults);
 
     let entry = window.first().and_then(|id| overview.listing.shown.get(id));
     status.unsigned = entry.is_some_and(|entry| entry.signature.is_none());
-    let clusters = Clusters::of(&usable);
+    let clusters = Clusters::from_snapshots(&usable);
     if let Some(ids) = clusters.ambiguous() {
         let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
         status.add(
@@ -227,7 +229,7 @@ async fn read_snapshots(
         .filter(|candidate| candidate.id < newest.id)
         .map(|candidate| candidate.stored_size);
     let images = overview.images.iter().rev();
-    let is_earlier = |key: &str| layout::image_of(key).is_some_and(|id| id < newest.id);
+    let is_earlier = |key: &str| layout::parse_image_id(key).is_some_and(|id| id < newest.id);
     let mut sizes: Vec<_> = images
         .filter(|(key, _)| is_earlier(key))
         .take(MAX_COMPARED_SIZES)

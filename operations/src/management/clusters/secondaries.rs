@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::Survey;
 use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::{not_considered, query_secondaries};
+use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
 use crate::snapshots::replicas::newest_restorable;
 
 /// The maximum number of clusters that are looked up concurrently in one repository.
@@ -37,7 +37,7 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
         let snapshots = match reply {
             Ok(snapshots) => snapshots,
             Err(error) => {
-                primary.repository.add_notice(not_considered(&repository, &error));
+                primary.repository.add_notice(unreachable_notice(&repository, &error));
                 continue;
             }
         };

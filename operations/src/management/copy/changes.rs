@@ -11,7 +11,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 
 use super::Error;
-use crate::archive::timeline_records::{FoundRecord, is_damage, record_of};
+use crate::archive::timeline_records::{ResolvedRecord, is_corruption, read_timeline_record};
 
 /// The parameters of a copy of a cluster's change archive.
 pub struct CopyChanges<'a> {
@@ -45,14 +45,14 @@ impl CopyChanges<'_> {
     /// # Errors
     /// Fails if either repository fails. Segments that were already copied are complete, and the
     /// next run copies the rest.
-    pub async fn all(
+    pub async fn copy_all(
         &self,
         should_continue: &(dyn Fn() -> bool + Send + Sync),
     ) -> Result<(CopiedChanges, Option<CopiedUntil>), Error> {
         self.copy(should_continue, false).await.map_err(|error| self.map_transfer_error(error))
     }
 
-    /// Reports what [`CopyChanges::all`] would copy.
+    /// Reports what [`CopyChanges::copy_all`] would copy.
     ///
     /// # Errors
     /// Fails if either repository cannot be read.
@@ -66,7 +66,7 @@ impl CopyChanges<'_> {
     ///
     /// # Errors
     /// Fails if either repository fails or a segment is corrupt.
-    pub async fn next(&self, until: &mut CopiedUntil) -> Result<CopiedChanges, Error> {
+    pub async fn copy_new_segments(&self, until: &mut CopiedUntil) -> Result<CopiedChanges, Error> {
         let mut copied = CopiedChanges::default();
         loop {
             let first = Revision(until.last.0.saturating_add(1));
@@ -94,9 +94,10 @@ impl CopyChanges<'_> {
         let source_log = from.ledger(cluster).await.map_err(TransferError::Source)?;
         let target_log = to.ledger(cluster).await.map_err(TransferError::Target)?;
         for history in histories {
-            let source_record =
-                record_of(from, cluster, history).await.map_err(TransferError::Source)?;
-            let Some(FoundRecord { record, .. }) = source_record else { continue };
+            let source_record = read_timeline_record(from, cluster, history)
+                .await
+                .map_err(TransferError::Source)?;
+            let Some(ResolvedRecord { record, .. }) = source_record else { continue };
 
             // Once a timeline differs between the repositories, so do all later timelines of that
             // etcd cluster.
@@ -106,8 +107,9 @@ impl CopyChanges<'_> {
             }
             // An existing timeline record in the destination is never overwritten.
             if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
-                let target_record =
-                    record_of(to, cluster, history).await.map_err(TransferError::Target)?;
+                let target_record = read_timeline_record(to, cluster, history)
+                    .await
+                    .map_err(TransferError::Target)?;
                 if target_record.is_some_and(|existing| existing.record.base != record.base) {
                     copied.apart.push(history);
                     continue;
@@ -129,7 +131,7 @@ impl CopyChanges<'_> {
                     continue;
                 }
                 match self.copy_segment(segment, &mut copied).await {
-                    Err(TransferError::Source(error)) if is_damage(&error) => {
+                    Err(TransferError::Source(error)) if is_corruption(&error) => {
                         copied.damaged.push(segment.key().to_owned());
                     }
                     // The segment was merged or has expired since the listing. The next run copies
@@ -296,7 +298,7 @@ impl NewestHeads {
         let read_head = async |segment: Option<&ListedSegment>| {
             let Some(segment) = segment else { return Ok(None) };
             match from.segment_head(segment).await {
-                Err(error) if is_damage(&error) => Ok(None),
+                Err(error) if is_corruption(&error) => Ok(None),
                 head => head.map(Some).map_err(TransferError::Source),
             }
         };

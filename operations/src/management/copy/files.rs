@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{LoadedManifest, Recipients, Repository, unpack};
-use etcdr_schemas::diagnose::carry;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals, FileState};
 use etcdr_schemas::{
@@ -67,7 +67,7 @@ impl CopyFiles<'_> {
                     continue;
                 }
                 Err(error) => {
-                    failure = Some(carry(error));
+                    failure = Some(wrap_in_io_error(error));
                     break;
                 }
             };
@@ -75,10 +75,10 @@ impl CopyFiles<'_> {
             match self.import(&fetched, recipients, clock).await {
                 Ok(id) => (row.id, row.outcome) = (id, CopyOutcome::Copied),
                 Err(Error::Engine(error)) if error.exit_code() == ExitCode::Damaged => {
-                    mark_rejected(row, &file.unusable(FileState::Damaged, error.to_string()));
+                    mark_rejected(row, &file.unusable_error(FileState::Damaged, error.to_string()));
                 }
                 Err(error) => {
-                    failure = Some(carry(error));
+                    failure = Some(wrap_in_io_error(error));
                     break;
                 }
             }

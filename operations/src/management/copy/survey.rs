@@ -73,7 +73,7 @@ impl Survey {
     /// was stored.
     #[must_use]
     pub fn rows(&self, wanted: &Wanted, now: DateTime<Utc>) -> Vec<CopiedSnapshot> {
-        let in_target = self.ids_there();
+        let in_target = self.ids_in_target();
         let is_named = matches!(wanted, Wanted::Named(_));
         let is_wanted = |id: &SnapshotId| match wanted {
             Wanted::All => true,
@@ -102,7 +102,7 @@ impl Survey {
     /// Returns the snapshots that the destination has. A snapshot whose data is missing or has the
     /// wrong size is excluded, so that it is copied again.
     #[must_use]
-    pub fn ids_there(&self) -> BTreeSet<SnapshotId> {
+    pub fn ids_in_target(&self) -> BTreeSet<SnapshotId> {
         let has_image = |id: &&SnapshotId| {
             self.source.entries.get(id).is_none_or(|entry| {
                 let image = self.target.images.get(&entry.image);
@@ -126,14 +126,14 @@ impl Survey {
 
     /// Returns the number of source snapshots that the destination has.
     #[must_use]
-    pub fn there(&self) -> u64 {
-        let in_target = self.ids_there();
+    pub fn count_in_target(&self) -> u64 {
+        let in_target = self.ids_in_target();
         self.source.entries.keys().filter(|id| in_target.contains(id)).count() as u64
     }
 
     /// Returns the IDs of the repositories in which the source's snapshots were originally saved.
     #[must_use]
-    pub fn homes(&self) -> BTreeSet<&str> {
+    pub fn origin_repository_ids(&self) -> BTreeSet<&str> {
         let trusted = self.source.entries.values().filter(|entry| entry.trusted);
         trusted.filter_map(|entry| entry.home.as_deref()).collect()
     }

@@ -26,7 +26,7 @@ impl KeyChange {
     ///
     /// # Errors
     /// Fails if the recipients are invalid or cannot be used together.
-    pub fn to_only(repository: &Repository, recipients: &[String]) -> Result<Self, Error> {
+    pub fn replace_all(repository: &Repository, recipients: &[String]) -> Result<Self, Error> {
         let add = Recipients::parse_or_read(recipients)?.texts().to_vec();
         let listed = repository.default_recipients()?;
         let listed = listed.iter().flat_map(Recipients::texts);
@@ -117,8 +117,8 @@ async fn require_accepted_recipients(
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<(), Error> {
-    let change = match trust::weigh(settings, repository, now).await {
-        Ok(weighed) => weighed.decision.change.filter(trust::recipients::Change::is_of_content),
+    let change = match trust::assess_recipients(settings, repository, now).await {
+        Ok(weighed) => weighed.decision.change.filter(trust::recipients::Change::is_content_change),
         Err(Error::Repository(RepositoryError::UntrustedRecipients { reason })) => {
             return Err(Error::RepositoryChanged { change: reason });
         }

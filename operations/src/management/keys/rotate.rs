@@ -416,7 +416,7 @@ impl ClusterRotation<'_> {
 
         // Place the hold first, so that a prune never sees the new snapshot without it.
         self.copy_hold(old, &manifest.id).await?;
-        repository.commit_as_it_is(manifest, signing_key).await.map(drop)
+        repository.commit_without_relinking(manifest, signing_key).await.map(drop)
     }
 
     /// Copies the hold on `old`, if there is one, to `new`.

@@ -9,7 +9,7 @@ use crate::setup::settings::{Error, Settings};
 
 /// Deletes the archived changes that are older than `stream.keep`. The process that writes the
 /// archive calls this function. Failures are only logged.
-pub async fn old_changes(settings: &Settings, now: DateTime<Utc>) {
+pub async fn delete_expired_changes(settings: &Settings, now: DateTime<Utc>) {
     if let Err(error) = try_delete(settings, now).await {
         tracing::debug!(%error, "cannot delete expired changes");
     }
@@ -20,7 +20,8 @@ async fn try_delete(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error
     let repository = settings.open().await?;
 
     let inventory = repository.inventory(cluster).await?;
-    let proofs = audit::proofs(&repository, cluster, &inventory.objects, now).await?;
+    let proofs =
+        audit::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
 
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };

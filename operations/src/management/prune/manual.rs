@@ -23,7 +23,7 @@ pub async fn archive_retention(
     cluster: &ClusterName,
     now: DateTime<Utc>,
 ) -> Result<Span, RepositoryError> {
-    let agent_retention = archive::kept_by_agents(repository, cluster, now).await?;
+    let agent_retention = archive::infer_agent_retention(repository, cluster, now).await?;
     Ok(settings.config.stream.keep.max(agent_retention))
 }
 
@@ -41,6 +41,6 @@ pub async fn delete_and_forget(
     now: DateTime<Utc>,
 ) -> Result<DeleteReport, Error> {
     let report = super::delete(repository, cluster, ids, force, now).await?;
-    Memory::of(settings).forget(ids);
+    Memory::from_settings(settings).forget(ids);
     Ok(report)
 }

@@ -11,9 +11,9 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
 
 use super::ConfigChecker;
-use crate::backup::capture::health::{self, Health};
-use crate::backup::capture::query::{NoAnswer, PATIENCE, Question, ask};
-use crate::backup::capture::source::Source;
+use crate::backup::capture::health::{self, ClusterHealth};
+use crate::backup::capture::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalQuery, run_query};
+use crate::backup::capture::source::SourceMember;
 use crate::backup::capture::{policy, source};
 
 /// The timeout for the first bytes of a snapshot stream. The check reads no further.
@@ -21,7 +21,8 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ConfigChecker<'_> {
     pub(super) async fn check_etcd(&mut self) {
-        let connected = async { source::choose(vec![self.settings.own_member()?], u64::MAX).await };
+        let connected =
+            async { source::choose_member(vec![self.settings.own_member()?], u64::MAX).await };
         let source = match connected.await {
             Ok(source) => source,
             Err(error) => {
@@ -40,7 +41,7 @@ impl ConfigChecker<'_> {
             Err(no_answer) => self.record_optional_failure("etcd.connect", no_answer),
         }
 
-        let health = health::examine(&source).await;
+        let health = health::query_health(&source).await;
         self.check_members(&source, &health);
         self.check_alarms(&health);
         self.check_permissions(&source.client).await;
@@ -49,15 +50,15 @@ impl ConfigChecker<'_> {
     }
 
     /// Records a warning for a failed request that a snapshot does not depend on.
-    fn record_optional_failure(&mut self, name: &str, no_answer: &NoAnswer) {
+    fn record_optional_failure(&mut self, name: &str, no_answer: &FailedQuery) {
         let advice = "Snapshots are still taken. Each snapshot lists the missing information \
                     in its `unasked` field.";
-        self.record(name, Checked::Warning, no_answer.sentence(), Some(advice.into()));
+        self.record(name, Checked::Warning, no_answer.render_text(), Some(advice.into()));
     }
 
     /// Checks that the cluster has quorum and that every member is reachable.
-    fn check_members(&mut self, source: &Source, health: &Health) {
-        if let Some(quorum_loss) = health.lost() {
+    fn check_members(&mut self, source: &SourceMember, health: &ClusterHealth) {
+        if let Some(quorum_loss) = health.lost_quorum() {
             let advice = "Start the unreachable members. Until then, snapshots are still taken, \
                 but marked as suspect.";
             self.record(
@@ -66,11 +67,11 @@ impl ConfigChecker<'_> {
                 quorum_loss.to_string(),
                 Some(advice.into()),
             );
-        } else if let Some(no_answer) = failed_query(health, Question::LinearizableRead) {
+        } else if let Some(no_answer) = failed_query(health, OptionalQuery::LinearizableRead) {
             self.record_optional_failure("etcd.quorum", no_answer);
         }
 
-        if let Some(no_answer) = failed_query(health, Question::Members) {
+        if let Some(no_answer) = failed_query(health, OptionalQuery::Members) {
             return self.record_optional_failure("etcd.members", no_answer);
         }
 
@@ -78,9 +79,9 @@ impl ConfigChecker<'_> {
             let member = health.members.iter().find(|member| member.id == id);
             member.map_or("?".to_owned(), |member| member.name.clone())
         };
-        let own_id = source.member();
-        let unreachable = health.unasked.iter().filter_map(|no_answer| {
-            let id = no_answer.silent_member().filter(|id| Some(*id) != own_id)?;
+        let own_id = source.member_id();
+        let unreachable = health.failed_queries.iter().filter_map(|no_answer| {
+            let id = no_answer.unreachable_member().filter(|id| Some(*id) != own_id)?;
             Some(format!("{} ({id}): {}", member_name(id), no_answer.reason))
         });
         let unreachable: Vec<String> = unreachable.collect();
@@ -101,7 +102,7 @@ impl ConfigChecker<'_> {
         }
     }
 
-    fn check_alarms(&mut self, health: &Health) {
+    fn check_alarms(&mut self, health: &ClusterHealth) {
         if !health.alarms.is_empty() {
             let active: Vec<_> = health
                 .alarms
@@ -112,7 +113,7 @@ impl ConfigChecker<'_> {
             let most_urgent = health.alarms.iter().min_by_key(|alarm| alarm.is_no_space());
             let advice = most_urgent.map(etcdr_schemas::manifest::Alarm::advice);
             self.record("etcd.alarms", Checked::Warning, active.join(", "), advice);
-        } else if let Some(no_answer) = failed_query(health, Question::Alarms) {
+        } else if let Some(no_answer) = failed_query(health, OptionalQuery::Alarms) {
             self.record_optional_failure("etcd.alarms", no_answer);
         } else {
             self.record_passed("etcd.alarms", "no active alarms");
@@ -124,7 +125,7 @@ impl ConfigChecker<'_> {
     /// Both calls require the root role if authentication is enabled, but a snapshot can be taken
     /// without HashKV. Only the first bytes of the snapshot are read.
     async fn check_permissions(&mut self, client: &Client) {
-        let hash_permission = ask(Question::Status, check_hash_permission(client)).await;
+        let hash_permission = run_query(OptionalQuery::Status, check_hash_permission(client)).await;
         let stall_timeout = self.settings.config.etcd.stall_timeout.0.min(FIRST_BYTES_TIMEOUT);
         match (client.snapshot(stall_timeout).await, hash_permission) {
             (Err(error), _) => self.record_failed("etcd.rights", &error),
@@ -149,10 +150,10 @@ impl ConfigChecker<'_> {
     }
 
     /// Warns if the configuration never allows a full comparison of the members' data.
-    fn check_full_comparison(&mut self, source: &Source) {
+    fn check_full_comparison(&mut self, source: &SourceMember) {
         let Some(status) = source.status() else { return };
         let config = &self.settings.config.agreement;
-        let stall = policy::stall(None, status.db_size_in_use);
+        let stall = policy::estimate_write_stall(None, status.db_size_in_use);
 
         if stall > config.max_stall.0 && config.window.is_none() {
             let detail = format!(
@@ -180,7 +181,7 @@ impl ConfigChecker<'_> {
     async fn check_metrics(&mut self) {
         let Ok(own_member) = self.settings.own_member() else { return };
         let url = self.settings.config.etcd.metrics_url.as_deref();
-        let read = tokio::time::timeout(PATIENCE * 2, Metrics::read(&own_member, url));
+        let read = tokio::time::timeout(ETCD_QUERY_TIMEOUT * 2, Metrics::read(&own_member, url));
         let failure = match read.await {
             Ok(Ok(_)) => {
                 return self.record_passed(
@@ -189,7 +190,7 @@ impl ConfigChecker<'_> {
                 );
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("timed out after {} s", (PATIENCE * 2).as_secs()),
+            Err(_) => format!("timed out after {} s", (ETCD_QUERY_TIMEOUT * 2).as_secs()),
         };
 
         let advice = "Set etcd.metrics_url to one of etcd's --listen-metrics-urls, or set \
@@ -215,8 +216,8 @@ fn describe_member(client: &Client, status: &Status) -> String {
 }
 
 /// Returns the failure of the given health query, or `None` if the query did not fail.
-fn failed_query(health: &Health, question: Question) -> Option<&NoAnswer> {
-    health.unasked.iter().find(|no_answer| no_answer.question == question)
+fn failed_query(health: &ClusterHealth, question: OptionalQuery) -> Option<&FailedQuery> {
+    health.failed_queries.iter().find(|no_answer| no_answer.query == question)
 }
 
 /// Returns `Ok` if the client is permitted to call HashKV.

@@ -12,7 +12,7 @@ use super::ConfigChecker;
 use crate::Clock;
 use crate::management::clusters;
 use crate::setup::alias::{self, Relation};
-use crate::setup::write_condition::{self, By};
+use crate::setup::write_condition::{self, ProbeWriter};
 use crate::snapshots::files::FileRepository;
 
 /// The largest difference between the clocks of this host and the storage backend that causes no
@@ -84,7 +84,7 @@ impl ConfigChecker<'_> {
                 }
             };
 
-            let name = format!("watched.{}", config.called());
+            let name = format!("watched.{}", config.display_name());
             match listed.await.map(|clusters| clusters.len()) {
                 Ok(0) => self.record(
                     &name,
@@ -108,7 +108,7 @@ impl ConfigChecker<'_> {
         now: DateTime<Utc>,
     ) {
         let settings = self.settings;
-        let by = By { instance, agent: "config check" };
+        let by = ProbeWriter { instance, agent: "config check" };
         for CopyConfig { name, .. } in settings.config.copies() {
             let check = format!("copies.{name}");
             let opened = async { settings.at(name)?.open().await };
@@ -121,7 +121,7 @@ impl ConfigChecker<'_> {
             };
 
             let mut relations = Vec::new();
-            for other in alias::before(settings, name) {
+            for other in alias::preceding_repositories(settings, name) {
                 let relation = alias::relation(settings, &repository, other, by, now).await;
                 relations.push((other, relation));
             }
@@ -129,7 +129,7 @@ impl ConfigChecker<'_> {
             self.record_secondary(&check, name, detail, relations);
         }
 
-        for name in alias::before(settings, "") {
+        for name in alias::preceding_repositories(settings, "") {
             let Some(other) = alias::enclosing(settings, name).await else { continue };
             let detail = format!(
                 "this repository is inside repository {other}, so both would be lost together"
@@ -174,7 +174,7 @@ impl ConfigChecker<'_> {
     /// snapshot manifests depend on conditional writes.
     async fn probe_storage(&mut self, repository: &Repository, instance: &str, now: DateTime<Utc>) {
         let cluster = &self.settings.config.cluster;
-        let by = By { instance, agent: "config check" };
+        let by = ProbeWriter { instance, agent: "config check" };
         match write_condition::probe(repository, cluster, by, now).await {
             Ok(probed) => {
                 self.check_conditional_writes(probed.kept, repository.write_condition());

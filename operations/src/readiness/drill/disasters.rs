@@ -14,7 +14,7 @@ use super::names;
 use super::runner::ScenarioRunner;
 use crate::setup::alias;
 use crate::setup::settings::Settings;
-use crate::setup::write_condition::By;
+use crate::setup::write_condition::ProbeWriter;
 
 /// The etcd key that is written before an upgrade.
 const TEST_KEY: &str = "/etcdr/drill";
@@ -211,7 +211,7 @@ impl ScenarioRunner<'_> {
 
         let instance = format!("{:016x}", self.caller.nonce);
         let now = (self.caller.clock)();
-        let by = By { instance: &instance, agent: "a drill" };
+        let by = ProbeWriter { instance: &instance, agent: "a drill" };
         for copy in self.settings.config.copies() {
             let opened = alias::open_target(self.settings, &copy.name, by, now);
             match opened.await {

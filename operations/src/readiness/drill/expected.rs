@@ -14,7 +14,7 @@ use etcdr_restore_engine::{Result, scan, semantic};
 use etcdr_schemas::manifest::HashKv;
 use etcdr_schemas::report::inspect::{Form, Prefixes};
 use etcdr_schemas::report::{Contents, OfflineHash};
-use etcdr_schemas::{Hidden, Progress, ReadAt};
+use etcdr_schemas::{NoProgress, Progress, ReadAt};
 
 /// The number of threads that scan a database.
 const WORKERS: usize = 2;
@@ -41,7 +41,7 @@ pub(super) fn read_records(image: impl ReadAt) -> Result<Records> {
 /// Computes the HashKV of a restored database at the revisions recorded in `saved`.
 pub(super) fn compute_hash(db: &Path, saved: &HashKv) -> Result<OfflineHash> {
     let db = Db::open(LocalFile::open(db)?)?.with_scratch_dir(db.parent());
-    scan::former_hash_kv(&db, saved.revision, saved.compact_revision, WORKERS)
+    scan::hash_kv_before_bump(&db, saved.revision, saved.compact_revision, WORKERS)
 }
 
 /// Counts the live keys by prefix. The result has no prefixes if the scan could only estimate the
@@ -84,7 +84,7 @@ fn range_counts(prefixes: &Prefixes) -> Vec<(String, u64)> {
 /// Kubernetes objects.
 pub(super) fn count_undecodable(db: &Path) -> Result<Option<u64>> {
     let file = LocalFile::open(db)?;
-    let examined = semantic::examine_with(&file, None, WORKERS.into(), db.parent(), &Hidden)?;
+    let examined = semantic::examine_with(&file, None, WORKERS.into(), db.parent(), &NoProgress)?;
 
     let contents = examined.semantic.and_then(|semantic| semantic.contents);
     let count_unknown = |contents: &Contents| {

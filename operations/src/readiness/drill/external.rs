@@ -8,7 +8,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::stream::{Form, Source};
+use etcdr_restore_engine::stream::{FileFormat, RestoreSource};
 use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, SnapshotId};
@@ -19,10 +19,10 @@ use super::names;
 use super::request::{Choice, DrillRequest};
 use super::runner::ScenarioRunner;
 use crate::backup::import;
-use crate::recovery::restore::{self, Opened};
+use crate::recovery::restore::{self, OpenedSource};
 use crate::snapshots::files::{
     ClusterFiles, Error, FetchedFile, Fetcher, FileRepository, FoundFile, FreshnessCheck,
-    MAX_FILES, MAX_OPTIONAL_BYTES, RECENT, ReadBudget, target_age,
+    MAX_FILES, MAX_OPTIONAL_BYTES, MAX_RECENT_FILES, ReadBudget, target_age,
 };
 
 const EXPECTED_READABLE_FILE: &str = "a readable snapshot file";
@@ -51,10 +51,12 @@ impl ScenarioRunner<'_> {
         &mut self,
         repository: &FileRepository,
         id: Option<SnapshotId>,
-    ) -> Result<(Manifest, Opened), Abort> {
+    ) -> Result<(Manifest, OpenedSource), Abort> {
         let is_latest = id.is_none() && self.choice == Choice::Named(SnapshotName::latest());
-        let cluster_files =
-            repository.look(&self.request.cluster, if is_latest { RECENT } else { MAX_FILES });
+        let cluster_files = repository.examine_files(
+            &self.request.cluster,
+            if is_latest { MAX_RECENT_FILES } else { MAX_FILES },
+        );
         let mut cluster_files = cluster_files.await.map_err(open_failure)?;
         let name = self.requested_file_name(&cluster_files, id);
 
@@ -71,7 +73,7 @@ impl ScenarioRunner<'_> {
         let caller = self.caller;
         let fetcher =
             Fetcher { repository, settings, scratch: &scratch_dir, progress: &caller.progress };
-        let fetched = fetcher.among(&mut cluster_files, &name).await;
+        let fetched = fetcher.fetch_among(&mut cluster_files, &name).await;
         // Record the file even if it is corrupt, so that the report names it.
         self.observations.snapshot = cluster_files.find(&name).ok().map(to_drilled_snapshot);
         let fetched = fetched.map_err(open_failure)?;
@@ -156,7 +158,7 @@ impl ScenarioRunner<'_> {
 
     /// Builds the manifest that importing the file would write. The unpacked file serves as the
     /// snapshot data.
-    fn build_manifest(&self, file: &FoundFile, source: &Source) -> Manifest {
+    fn build_manifest(&self, file: &FoundFile, source: &RestoreSource) -> Manifest {
         let file = &file.facts;
         let facts = &source.facts;
         let image = Image {
@@ -170,18 +172,18 @@ impl ScenarioRunner<'_> {
         };
         let id = SnapshotId::new(file.id.time(), facts.revision, file.id.nonce());
         let cluster = self.request.cluster.clone();
-        let manifest = import::manifest(id, cluster, file.name.clone(), facts, image);
+        let manifest = import::build_manifest(id, cluster, file.name.clone(), facts, image);
         Manifest { taken_at: file.taken_at, ..manifest }
     }
 
     /// Records the content check, which is skipped for a raw database because it has no checksum.
-    pub(super) fn record_checksum_check(&mut self, form: Form) {
+    pub(super) fn record_checksum_check(&mut self, form: FileFormat) {
         const EXPECTED_CHECKSUM: &str = "data that matches etcd's checksum at the end of the file";
         match form {
-            Form::Snapshot => {
+            FileFormat::Snapshot => {
                 self.checks.compare(names::CONTENT, EXPECTED_CHECKSUM, EXPECTED_CHECKSUM);
             }
-            Form::RawDatabase => {
+            FileFormat::RawDatabase => {
                 let reason = "the file has no checksum, so a modified value would go undetected";
                 self.checks.record_unchecked(names::CONTENT, EXPECTED_CHECKSUM, reason);
             }
@@ -194,8 +196,10 @@ impl ScenarioRunner<'_> {
         repository: &FileRepository,
         id: &SnapshotId,
     ) -> Result<Option<SnapshotId>, Abort> {
-        let cluster_files =
-            repository.look(&self.request.cluster, MAX_FILES).await.map_err(open_failure)?;
+        let cluster_files = repository
+            .examine_files(&self.request.cluster, MAX_FILES)
+            .await
+            .map_err(open_failure)?;
         Ok(cluster_files.before(id).map(|file| file.facts.id))
     }
 }

@@ -14,7 +14,7 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::{Error, Result, buckets};
-use etcdr_schemas::{Hidden, Revision};
+use etcdr_schemas::{NoProgress, Revision};
 
 use super::abort::Abort;
 use super::defects::Defect;
@@ -100,7 +100,7 @@ impl ScenarioRunner<'_> {
         let planned = opened.map_err(|error| abort(&error))?.plan(options);
         let planned = planned.map_err(|error| abort(&error))?;
         let clock = Arc::clone(&self.caller.clock);
-        let restored = planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await;
+        let restored = planned.carry_out(clock, Arc::new(NoProgress), &StopFlag::default()).await;
         restored.map_err(|error| abort(&error))?;
 
         let target = self.data_dir(last_member);

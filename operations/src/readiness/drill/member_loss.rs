@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
-use etcdr_node::{LocalCluster, MemberSpec, Surroundings, Tool, shell};
+use etcdr_node::{LocalCluster, MemberSpec, SpawnOptions, Tool, shell};
 use etcdr_schemas::Diagnose as _;
 use etcdr_schemas::plural::counted;
 use tokio::time::Instant;
@@ -163,7 +163,7 @@ impl ScenarioRunner<'_> {
 
         let command = format!("etcdctl {args}");
         let surroundings =
-            Surroundings { dir: Some(self.sandbox_dir.clone()), ..Surroundings::default() };
+            SpawnOptions { dir: Some(self.sandbox_dir.clone()), ..SpawnOptions::default() };
         let exit = shell(OsStr::new(&command), &environment, &surroundings, COMMAND_TIMEOUT).await;
         let exit = exit.map_err(|error| {
             Abort::inconclusive(

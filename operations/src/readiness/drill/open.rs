@@ -25,13 +25,17 @@ use super::request::{Caller, EtcdChoice};
 use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
 pub use crate::Error;
-use crate::recovery::restore::Opened;
+use crate::recovery::restore::OpenedSource;
 use api_server::ApiServer;
 
 mod api_server;
 mod isolation;
 
 pub use api_server::ApiServerRequest;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Running;
 
 /// The name of the only etcd member.
 const MEMBER_NAME: &str = "open";
@@ -54,7 +58,7 @@ pub struct OpenRequest {
 
 /// A recovery point that is being served. Dropping it stops the processes and then removes the
 /// sandbox.
-pub struct Running {
+pub struct TemporaryCluster {
     /// The endpoint, kubeconfig and revision of the copy.
     pub report: OpenReport,
     /// The warnings to show to the user.
@@ -71,10 +75,10 @@ pub struct Running {
 /// # Errors
 /// Fails if the restore fails or a process does not start. No process or file is left behind.
 pub async fn open(
-    source: Opened,
+    source: OpenedSource,
     request: &OpenRequest,
     caller: &Caller,
-) -> Result<Running, Error> {
+) -> Result<TemporaryCluster, Error> {
     let binary =
         request.etcd.locate().await?.into_iter().max_by_key(etcdr_node::EtcdBinary::version);
     let binary = binary.ok_or_else(|| {
@@ -125,7 +129,7 @@ pub async fn open(
     let kubeconfig = api_server.as_ref().map(ApiServer::write_kubeconfig).transpose()?;
     let report = OpenReport { source: plan.source, revision: plan.revision, endpoint, kubeconfig };
 
-    Ok(Running {
+    Ok(TemporaryCluster {
         report,
         warnings: Vec::new(),
         notices: Vec::new(),
@@ -136,9 +140,9 @@ pub async fn open(
     .with_notices(warnings))
 }
 
-impl Running {
+impl TemporaryCluster {
     /// Waits until etcd or the API server exits, and returns the reason.
-    pub async fn ended(&mut self) -> Error {
+    pub async fn wait_for_exit(&mut self) -> Error {
         loop {
             if let Err(error) = self.etcd.check_alive(0).await {
                 return error.into();
@@ -189,4 +193,4 @@ impl Error {
     }
 }
 
-etcdr_schemas::has_notices!(Running { warnings: Warning });
+etcdr_schemas::has_notices!(TemporaryCluster { warnings: Warning });

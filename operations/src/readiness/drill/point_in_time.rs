@@ -16,7 +16,7 @@ use super::runner::ScenarioRunner;
 use super::{expected, names};
 use crate::archive::finder::Finder;
 use crate::archive::{self, Error, FoundMoment, WrittenMoment};
-use crate::recovery::restore::{self, BuildOptions, Opened, Restorable};
+use crate::recovery::restore::{self, BuildOptions, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored};
 
@@ -38,7 +38,7 @@ impl ScenarioRunner<'_> {
         // Opening the source repeats these notices, and adds them to the receipt.
         let notices = &mut Vec::new();
         let query = Query::new(name, !self.request.moments);
-        let finder_with_state = self.finder(now).with_memory(Memory::of(self.settings));
+        let finder_with_state = self.finder(now).with_memory(Memory::from_settings(self.settings));
 
         match query.find(&finder_with_state, notices).await {
             Err(error @ Error::Gone { .. }) if self.request.fallback => {
@@ -73,7 +73,7 @@ impl ScenarioRunner<'_> {
 
         let mut ids = repository.list(cluster).await?.ids;
         ids.retain(|id| id.time() <= now);
-        Ok(archive::any_second(&ids, &timelines, self.caller.nonce))
+        Ok(archive::random_restorable_second(&ids, &timelines, self.caller.nonce))
     }
 
     /// Builds the database of a point in time, and verifies it against a recorded HashKV if there
@@ -85,7 +85,7 @@ impl ScenarioRunner<'_> {
         &mut self,
         point: &FoundMoment,
         manifest: Manifest,
-    ) -> Result<(Manifest, Opened, Option<WrittenMoment>), Abort> {
+    ) -> Result<(Manifest, OpenedSource, Option<WrittenMoment>), Abort> {
         self.timer.enter(DrillStage::Fetch);
         let now = (self.caller.clock)();
         let path = self.sandbox_dir.join("moment.db");

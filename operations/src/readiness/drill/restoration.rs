@@ -30,7 +30,7 @@ use super::{expected, names};
 use crate::Error;
 use crate::archive::{LastChange, WrittenMoment};
 use crate::management::data_loss::{Backups, potential_data_loss};
-use crate::recovery::restore::{self, Opened, Restorable};
+use crate::recovery::restore::{self, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::Stored;
@@ -68,7 +68,7 @@ impl ScenarioRunner<'_> {
 
         let now = (self.caller.clock)();
         let cluster = &self.request.cluster;
-        let previous = restore::before(&self.repository, cluster, id, now).await;
+        let previous = restore::previous_snapshot(&self.repository, cluster, id, now).await;
         previous.map_err(|error| {
             Abort::from_error(names::OPENED, "an earlier snapshot to fall back to", &error)
         })
@@ -165,7 +165,7 @@ impl ScenarioRunner<'_> {
     pub(super) async fn open_snapshot(
         &mut self,
         id: Option<SnapshotId>,
-    ) -> Result<(Manifest, Opened), Abort> {
+    ) -> Result<(Manifest, OpenedSource), Abort> {
         if let Some(files) = self.files {
             self.fetched_file = None;
             return self.open_file(files, id).await;
@@ -208,7 +208,7 @@ impl ScenarioRunner<'_> {
             db_size: manifest.db_size,
         });
 
-        let finder = self.finder(now).with_memory(Memory::of(self.settings));
+        let finder = self.finder(now).with_memory(Memory::from_settings(self.settings));
         let snapshot = if self.moment.is_some() { id.into() } else { name.clone() };
         let opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
         let (opened, _) = opened.map_err(|error| abort(&error))?;

@@ -9,7 +9,11 @@ use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{MemberId, Revision, Subcommand};
 
-use super::{MemberSeen, MemberState};
+use super::{MemberState, ObservedMember};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Situation, compact_at, may_begin};
 
 /// The maximum number of revisions by which a member may lag behind the most recent member. A
 /// member that lags further may be receiving a snapshot from the leader, and no member may be
@@ -18,7 +22,7 @@ pub const MAX_LAG: u64 = 1000;
 
 /// The state of the agent that determines whether a defragmentation round may proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Situation {
+pub struct RoundConditions {
     /// Whether this agent is the one responsible for defragmentation.
     pub is_mine: bool,
     /// Whether this agent is taking a snapshot.
@@ -100,7 +104,7 @@ impl Refusal {
     /// Returns `true` if the refusal ends as soon as a running snapshot or another agent's
     /// defragmentation has finished.
     #[must_use]
-    pub const fn passes(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         matches!(
             self,
             Self::NotMine | Self::Capturing | Self::CapturingBy(..) | Self::Streaming(..)
@@ -116,7 +120,7 @@ impl Refusal {
 ///
 /// # Errors
 /// Returns [`Refusal::Streaming`] if the member is streaming at least one snapshot.
-pub fn may_begin(member: MemberId, streams: Option<u64>) -> Result<(), Refusal> {
+pub fn require_no_snapshot_stream(member: MemberId, streams: Option<u64>) -> Result<(), Refusal> {
     match streams {
         None | Some(0) => Ok(()),
         Some(count) => Err(Refusal::Streaming(member, count)),
@@ -131,10 +135,10 @@ pub fn may_begin(member: MemberId, streams: Option<u64>) -> Result<(), Refusal> 
 /// # Errors
 /// Returns a [`Refusal`] if it is not safe to defragment any member, even with `force`.
 pub fn order(
-    members: &[MemberSeen],
+    members: &[ObservedMember],
     alarms: &[Alarm],
     config: &DefragmentConfig,
-    situation: Situation,
+    situation: RoundConditions,
 ) -> Result<Vec<MemberId>, Refusal> {
     if !situation.is_mine {
         return Err(Refusal::NotMine);
@@ -157,7 +161,7 @@ pub fn order(
 }
 
 /// Returns the state of each member, or a [`Refusal`] unless the whole cluster is healthy.
-fn require_healthy(members: &[MemberSeen]) -> Result<Vec<(MemberId, &MemberState)>, Refusal> {
+fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberState)>, Refusal> {
     let mut states = Vec::new();
     for member in members {
         let id = member.id;
@@ -201,7 +205,7 @@ fn needs_defragmentation(state: &MemberState, config: &DefragmentConfig) -> bool
 /// Returns the revision to compact to so that the last `keep` revisions remain, or `None` if there
 /// are not enough revisions.
 #[must_use]
-pub fn compact_at(current: Revision, keep: u64) -> Option<Revision> {
+pub fn compaction_revision(current: Revision, keep: u64) -> Option<Revision> {
     let revision = current.0.checked_sub(i64::try_from(keep).ok()?)?;
     (revision > 1).then_some(Revision(revision))
 }
@@ -278,7 +282,7 @@ impl Forecast {
     /// database is not growing, if the growth is indistinguishable from noise, or if the samples
     /// span too short a time to support the estimate.
     #[must_use]
-    pub fn left(&self, quota: u64) -> Option<Duration> {
+    pub fn time_until_quota(&self, quota: u64) -> Option<Duration> {
         let size = self.latest_size?;
         if size >= quota {
             return Some(Duration::ZERO);
@@ -339,9 +343,10 @@ mod tests {
 
     use super::*;
 
-    const IDLE_AGENT: Situation = Situation { is_mine: true, capturing: false, force: false };
+    const IDLE_AGENT: RoundConditions =
+        RoundConditions { is_mine: true, capturing: false, force: false };
 
-    fn member(id: u64, leader: bool) -> MemberSeen {
+    fn member(id: u64, leader: bool) -> ObservedMember {
         let state = MemberState {
             version: "3.5.30".into(),
             leader,
@@ -353,7 +358,7 @@ mod tests {
             errors: Vec::new(),
             cluster_id: etcdr_schemas::ClusterId(7),
         };
-        MemberSeen {
+        ObservedMember {
             id: MemberId(id),
             name: format!("m{id}"),
             own: id == 1,
@@ -363,7 +368,7 @@ mod tests {
         }
     }
 
-    fn three_members() -> Vec<MemberSeen> {
+    fn three_members() -> Vec<ObservedMember> {
         vec![member(9, false), member(3, true), member(5, false)]
     }
 
@@ -374,7 +379,7 @@ mod tests {
     #[test]
     fn order_includes_only_fragmented_members_with_the_leader_last() {
         let config = DefragmentConfig::default();
-        let plan = |members: &[MemberSeen], situation| {
+        let plan = |members: &[ObservedMember], situation| {
             ids(&order(members, &[], &config, situation).unwrap())
         };
         assert_eq!(plan(&three_members(), IDLE_AGENT), [5, 9, 3]);
@@ -386,7 +391,7 @@ mod tests {
         };
         let small = with_last_member(|state| (state.db_size, state.db_size_in_use) = (99 << 20, 1));
         assert_eq!(plan(&small, IDLE_AGENT), [9, 3]);
-        assert_eq!(plan(&small, Situation { force: true, ..IDLE_AGENT }), [5, 9, 3]);
+        assert_eq!(plan(&small, RoundConditions { force: true, ..IDLE_AGENT }), [5, 9, 3]);
         let mostly_used = with_last_member(|state| state.db_size_in_use = 111 << 20);
         assert_eq!(plan(&mostly_used, IDLE_AGENT), [9, 3], "44.5 % are free");
         let just_enough_free = with_last_member(|state| state.db_size_in_use = 109 << 20);
@@ -407,7 +412,7 @@ mod tests {
 
     #[test]
     fn order_fails_if_the_cluster_is_unhealthy_or_busy() {
-        type Change = fn(&mut Vec<MemberSeen>);
+        type Change = fn(&mut Vec<ObservedMember>);
         let cases: [(Change, Refusal); 8] = [
             (|members| members[0].name.clear(), Refusal::NotStarted(MemberId(9))),
             (
@@ -437,7 +442,7 @@ mod tests {
             let mut members = three_members();
             change(&mut members);
             for force in [false, true] {
-                let situation = Situation { force, ..IDLE_AGENT };
+                let situation = RoundConditions { force, ..IDLE_AGENT };
                 let plan = order(&members, &[], &DefragmentConfig::default(), situation);
                 assert_eq!(plan, Err(expected.clone()));
             }
@@ -451,9 +456,12 @@ mod tests {
             refused(&[corrupt], IDLE_AGENT),
             Err(Refusal::Alarm(MemberId(5), "CORRUPT".into()))
         );
-        assert_eq!(refused(&[], Situation { is_mine: false, ..IDLE_AGENT }), Err(Refusal::NotMine));
         assert_eq!(
-            refused(&[], Situation { capturing: true, ..IDLE_AGENT }),
+            refused(&[], RoundConditions { is_mine: false, ..IDLE_AGENT }),
+            Err(Refusal::NotMine)
+        );
+        assert_eq!(
+            refused(&[], RoundConditions { capturing: true, ..IDLE_AGENT }),
             Err(Refusal::Capturing)
         );
     }
@@ -461,31 +469,31 @@ mod tests {
     #[test]
     fn member_streaming_a_snapshot_is_not_defragmented() {
         let member = MemberId(0xab);
-        assert_eq!(may_begin(member, None), Ok(()), "its metrics cannot be read");
-        assert_eq!(may_begin(member, Some(0)), Ok(()));
-        let refused = may_begin(member, Some(1)).unwrap_err();
+        assert_eq!(require_no_snapshot_stream(member, None), Ok(()), "its metrics cannot be read");
+        assert_eq!(require_no_snapshot_stream(member, Some(0)), Ok(()));
+        let refused = require_no_snapshot_stream(member, Some(1)).unwrap_err();
         assert_eq!(refused, Refusal::Streaming(member, 1));
-        assert!(refused.passes());
+        assert!(refused.is_transient());
         assert!(refused.to_string().contains(&format!("from member {member}")), "{refused}");
 
         let other_agent = Refusal::CapturingBy("a0".into(), Some("often".into()));
         assert!(
-            other_agent.passes()
+            other_agent.is_transient()
                 && other_agent
                     .to_string()
                     .contains("agent a0 is taking a snapshot (schedule often)"),
             "{other_agent}"
         );
-        assert!(!Refusal::Leaders(2).passes());
+        assert!(!Refusal::Leaders(2).is_transient());
     }
 
     #[test]
     fn compaction_keeps_the_most_recent_revisions() {
-        assert_eq!(compact_at(Revision(1000), 100), Some(Revision(900)));
-        assert_eq!(compact_at(Revision(1000), 0), Some(Revision(1000)));
-        assert_eq!(compact_at(Revision(101), 100), None);
-        assert_eq!(compact_at(Revision(5), u64::MAX), None);
-        assert_eq!(compact_at(Revision(i64::MIN), 1), None);
+        assert_eq!(compaction_revision(Revision(1000), 100), Some(Revision(900)));
+        assert_eq!(compaction_revision(Revision(1000), 0), Some(Revision(1000)));
+        assert_eq!(compaction_revision(Revision(101), 100), None);
+        assert_eq!(compaction_revision(Revision(5), u64::MAX), None);
+        assert_eq!(compaction_revision(Revision(i64::MIN), 1), None);
     }
 
     const GIB: u64 = 1 << 30;
@@ -504,7 +512,7 @@ mod tests {
     }
 
     fn hours_until_quota(forecast: &Forecast, quota: u64) -> Option<f64> {
-        forecast.left(quota).map(|left| left.as_secs_f64() / 3600.0)
+        forecast.time_until_quota(quota).map(|left| left.as_secs_f64() / 3600.0)
     }
 
     #[test]
@@ -547,15 +555,15 @@ mod tests {
     fn forecast_needs_enough_samples_unless_the_quota_is_reached() {
         let grows = |second: i64| GIB + second.unsigned_abs() * 1000;
         // The quotas are close enough for a forecast, so only the lack of samples prevents one.
-        assert_eq!(observe_sizes(500, 15, grows).left(grows(1000)), None);
-        assert_eq!(observe_sizes(86_400, 43_000, grows).left(grows(100_000)), None);
-        assert_eq!(Forecast::default().left(1), None);
-        assert_eq!(observe_sizes(10, 15, grows).left(GIB), Some(Duration::ZERO));
+        assert_eq!(observe_sizes(500, 15, grows).time_until_quota(grows(1000)), None);
+        assert_eq!(observe_sizes(86_400, 43_000, grows).time_until_quota(grows(100_000)), None);
+        assert_eq!(Forecast::default().time_until_quota(1), None);
+        assert_eq!(observe_sizes(10, 15, grows).time_until_quota(GIB), Some(Duration::ZERO));
     }
 
     #[test]
     fn forecast_ignores_noise_and_constant_or_shrinking_sizes() {
-        assert_eq!(observe_sizes(86_400, 15, |_| GIB).left(8 * GIB), None);
+        assert_eq!(observe_sizes(86_400, 15, |_| GIB).time_until_quota(8 * GIB), None);
         let noise = |second: i64| {
             let mixed = second.unsigned_abs().wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -564,13 +572,14 @@ mod tests {
         };
         let forecasts = (0..40).filter(|run| {
             let forecast = observe_sizes(7200, 15, |second| noise(second + run * 1_000_003));
-            forecast.left(GIB + (8 << 20)).is_some()
+            forecast.time_until_quota(GIB + (8 << 20)).is_some()
         });
         // Random noise exceeds twice the standard error about once in 40 runs.
         let forecasts = forecasts.count();
         assert!(forecasts <= 4, "{forecasts} of 40");
         assert_eq!(
-            observe_sizes(86_400, 15, |second| GIB - second.unsigned_abs() * 100).left(8 * GIB),
+            observe_sizes(86_400, 15, |second| GIB - second.unsigned_abs() * 100)
+                .time_until_quota(8 * GIB),
             None
         );
     }
@@ -582,7 +591,7 @@ mod tests {
             _ => GIB + (second.unsigned_abs() - 43_200) * 1000,
         };
         let quota = GIB + GIB / 4;
-        assert_eq!(observe_sizes(43_300, 15, size).left(quota), None);
+        assert_eq!(observe_sizes(43_300, 15, size).time_until_quota(quota), None);
         let left = hours_until_quota(&observe_sizes(86_400, 15, size), quota).unwrap();
         let expected = (GIB / 4 - 43_200_000) as f64 / 1000.0 / 3600.0;
         assert!((left / expected - 1.0).abs() < 0.01, "{left} of {expected}");
@@ -594,9 +603,9 @@ mod tests {
         assert!(forecast.samples.len() < MAX_SAMPLES && forecast.samples.len() >= MAX_SAMPLES / 2);
         assert!(forecast.span_seconds() > 29 * 86_400);
         forecast.observe(test_time(0), GIB + 5);
-        assert_eq!((forecast.samples.len(), forecast.left(8 * GIB)), (1, None));
+        assert_eq!((forecast.samples.len(), forecast.time_until_quota(8 * GIB)), (1, None));
         forecast.observe(DateTime::<Utc>::MAX_UTC, u64::MAX);
         forecast.observe(DateTime::<Utc>::MIN_UTC, 0);
-        assert_eq!(forecast.left(1), None);
+        assert_eq!(forecast.time_until_quota(1), None);
     }
 }

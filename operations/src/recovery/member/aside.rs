@@ -8,7 +8,7 @@ use chrono::{DateTime, Utc};
 use serde::Serialize;
 
 use super::record::MemberRecord;
-use crate::setup::state::write;
+use crate::setup::state::write_json;
 
 /// The content of the JSON file that is written next to the moved data.
 #[derive(Debug, Serialize)]
@@ -55,7 +55,7 @@ pub fn move_aside(
     let note = MoveNote { moved_at: now, why: reason, from, member: record };
     // Write the note first. A note without data is harmless, but data without a note may get
     // deleted.
-    write(&data_dir.join(format!("member.{timestamp}.json")), &note)?;
+    write_json(&data_dir.join(format!("member.{timestamp}.json")), &note)?;
 
     for (from, to) in &moves {
         if let Some(parent) = to.parent() {

@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::config::{FlagValue, Problem};
 use serde_json::{Map, Value};
 
+#[doc(hidden)]
+pub use crate::deprecated::Formation;
+
 /// The etcd settings that the supervisor rejects, each with the reason or the alternative.
 const FORBIDDEN_SETTINGS: [(&str, &str); 6] = [
     ("config-file", "set node.config_file instead"),
@@ -34,7 +37,7 @@ pub struct EtcdSettings {
 
 /// The way in which a starting member finds or forms its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Formation {
+pub enum StartMode {
     /// The member has existing data, which determines its cluster.
     Continued,
     /// The member is one of the initial members of a new cluster.
@@ -60,7 +63,7 @@ impl EtcdSettings {
     /// # Errors
     /// Returns every setting that the supervisor cannot accept, each with its path in the
     /// configuration.
-    pub fn of_flags(flags: &BTreeMap<String, FlagValue>) -> Result<Self, Vec<Problem>> {
+    pub fn from_flags(flags: &BTreeMap<String, FlagValue>) -> Result<Self, Vec<Problem>> {
         let to_json = |value: &FlagValue| match value {
             FlagValue::Switch(value) => Value::from(*value),
             FlagValue::Number(value) => Value::from(*value),
@@ -73,9 +76,9 @@ impl EtcdSettings {
     /// Creates the settings from the parsed content of etcd's configuration file.
     ///
     /// # Errors
-    /// Returns the same problems as [`EtcdSettings::of_flags`], or a problem if the document is not
-    /// a mapping.
-    pub fn of_file(document: Value) -> Result<Self, Vec<Problem>> {
+    /// Returns the same problems as [`EtcdSettings::from_flags`], or a problem if the document is
+    /// not a mapping.
+    pub fn from_file(document: Value) -> Result<Self, Vec<Problem>> {
         match document {
             Value::Object(values) => Self::new(values, true, "node.config_file: "),
             _ => Err(vec![Problem::new("node.config_file", "expected a mapping of etcd settings")]),
@@ -146,13 +149,13 @@ impl EtcdSettings {
     /// Returns the member's peer URLs in sorted order, or etcd's default URL if none are set.
     #[must_use]
     pub fn peer_urls(&self) -> Vec<String> {
-        self.advertised().unwrap_or_else(|| vec!["http://localhost:2380".to_owned()])
+        self.advertised_peer_urls().unwrap_or_else(|| vec!["http://localhost:2380".to_owned()])
     }
 
     /// Returns the URLs in `initial-advertise-peer-urls` in sorted order, or `None` if none are
     /// set.
     #[must_use]
-    pub fn advertised(&self) -> Option<Vec<String>> {
+    pub fn advertised_peer_urls(&self) -> Option<Vec<String>> {
         let mut urls = self.urls("initial-advertise-peer-urls");
         urls.sort();
         (!urls.is_empty()).then_some(urls)
@@ -161,7 +164,7 @@ impl EtcdSettings {
     /// Returns the client, peer and metrics URLs that etcd is configured to listen on. etcd's
     /// defaults are not included.
     #[must_use]
-    pub fn listens(&self) -> Vec<String> {
+    pub fn listen_urls(&self) -> Vec<String> {
         let flags = ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"];
         flags.iter().flat_map(|flag| self.urls(flag)).collect()
     }
@@ -176,7 +179,7 @@ impl EtcdSettings {
     /// Builds the command line that starts the member. If the settings came from a configuration
     /// file, the caller must write the returned file content to `file`.
     #[must_use]
-    pub fn command_line(&self, formation: &Formation, file: &Path) -> CommandLine {
+    pub fn command_line(&self, formation: &StartMode, file: &Path) -> CommandLine {
         let mut values = self.values.clone();
         let mut override_setting = |name: &str, value: Option<&str>| {
             values.remove(name);
@@ -185,13 +188,13 @@ impl EtcdSettings {
 
         match formation {
             // etcd ignores these settings if the member already has data.
-            Formation::Continued => {
+            StartMode::Continued => {
                 override_setting(INITIAL_CLUSTER, None);
                 override_setting(INITIAL_CLUSTER_TOKEN, None);
                 override_setting(INITIAL_CLUSTER_STATE, None);
             }
-            Formation::New => override_setting(INITIAL_CLUSTER_STATE, Some("new")),
-            Formation::Joining(members) => {
+            StartMode::New => override_setting(INITIAL_CLUSTER_STATE, Some("new")),
+            StartMode::Joining(members) => {
                 override_setting(INITIAL_CLUSTER, Some(members));
                 override_setting(INITIAL_CLUSTER_STATE, Some("existing"));
             }
@@ -228,7 +231,7 @@ mod tests {
     use super::*;
 
     fn parse_settings(document: Value) -> Result<EtcdSettings, Vec<Problem>> {
-        EtcdSettings::of_file(document)
+        EtcdSettings::from_file(document)
     }
 
     #[test]
@@ -262,7 +265,7 @@ mod tests {
         let file = Path::new("/s/etcd.json");
         let member = parse_settings(document).unwrap();
 
-        let joining = Formation::Joining("a=http://a:2380,b=http://b:2380".to_owned());
+        let joining = StartMode::Joining("a=http://a:2380,b=http://b:2380".to_owned());
         let line = member.command_line(&joining, file);
         assert_eq!(line.args, ["--config-file=/s/etcd.json"]);
         let written: Value = serde_json::from_slice(&line.file.unwrap()).unwrap();
@@ -276,10 +279,10 @@ mod tests {
             ("heartbeat-interval", FlagValue::Number(50)),
         ];
         let flags = flags.map(|(name, value)| (name.to_owned(), value)).into();
-        let member = EtcdSettings::of_flags(&flags).unwrap();
-        let line = member.command_line(&Formation::Continued, file);
+        let member = EtcdSettings::from_flags(&flags).unwrap();
+        let line = member.command_line(&StartMode::Continued, file);
         assert_eq!(line.args, ["--data-dir=/d", "--heartbeat-interval=50"]);
-        let line = member.command_line(&Formation::New, file);
+        let line = member.command_line(&StartMode::New, file);
         assert!(line.args.contains(&"--initial-cluster-state=new".to_owned()), "{line:?}");
     }
 }

@@ -19,6 +19,10 @@ use etcdr_schemas::{
 use super::etcd_settings::EtcdSettings;
 use super::record::{Disk, MemberRecord};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::mark;
+
 /// The name of the marker file in the data directory that identifies its disk.
 const DISK_MARKER_FILE: &str = ".etcdr-disk";
 
@@ -262,7 +266,7 @@ fn is_corruption(error: &EngineError) -> bool {
 ///
 /// # Errors
 /// Returns an error if the marker file cannot be written.
-pub fn mark(data_dir: &Path, id: &str) -> std::io::Result<Disk> {
+pub fn mark_disk(data_dir: &Path, id: &str) -> std::io::Result<Disk> {
     let marker_path = data_dir.join(DISK_MARKER_FILE);
     let existing_id =
         fs::read_to_string(&marker_path).map(|text| text.trim().to_owned()).unwrap_or_default();

@@ -16,6 +16,10 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
 use futures_util::future::join_all;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Others, Returning};
+
 /// The maximum time to wait for a response from one member.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of endpoints or members to query.
@@ -23,7 +27,7 @@ const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// A member that has lost its data and is rejoining its cluster.
 #[derive(Debug, Clone)]
-pub struct Returning {
+pub struct RejoiningMember {
     /// The name of the member.
     pub name: String,
     /// The peer URLs of the member, sorted.
@@ -36,7 +40,7 @@ pub struct Returning {
 
 /// The cluster's membership as reported by the other members, with a client for changing it.
 #[derive(Debug)]
-pub struct Others {
+pub struct OtherMembers {
     /// The connection options, which are reused for each member's endpoint.
     connect: ConnectOptions,
     client: Client,
@@ -98,7 +102,7 @@ pub enum Obstacle {
 impl Obstacle {
     /// Returns `true` if the obstacle may go away on its own, so that a retry can succeed.
     #[must_use]
-    pub const fn passes(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         match self {
             Self::NoCluster(_)
             | Self::TooFew { .. }
@@ -155,7 +159,7 @@ const fn quorum(voters: usize) -> usize {
 /// # Errors
 /// Returns the [`Obstacle`] that prevents the next step.
 pub fn next_step(
-    own: &Returning,
+    own: &RejoiningMember,
     cluster: ClusterId,
     members: &[Member],
     serving: &BTreeSet<MemberId>,
@@ -245,20 +249,20 @@ fn initial_cluster(members: &[Member], own_id: MemberId, own_name: &str) -> Stri
     pairs.collect::<Vec<_>>().join(",")
 }
 
-impl Others {
+impl OtherMembers {
     /// Reads the member list from the first of `endpoints` that has quorum, and checks which
     /// members are serving. The member `own` is considered serving even if it reports no leader.
     ///
     /// # Errors
     /// Returns [`Obstacle::NoCluster`] if no endpoint responds with a member list.
-    pub async fn ask(
+    pub async fn query(
         connect: &ConnectOptions,
         endpoints: &[String],
         own: Option<MemberId>,
     ) -> Result<Self, Obstacle> {
         let mut last_error = "this host has no record of any other member".to_owned();
         for endpoint in endpoints.iter().take(MAX_QUERIED_MEMBERS) {
-            match Self::query_endpoint(&connect.at(endpoint), own).await {
+            match Self::query_endpoint(&connect.with_endpoint(endpoint), own).await {
                 Ok(others) => return Ok(others),
                 Err(error) => last_error = error.to_string(),
             }
@@ -306,7 +310,7 @@ impl Others {
     ///
     /// # Errors
     /// Returns the [`Obstacle`] that prevents the next step.
-    pub fn next(&self, own: &Returning) -> Result<Step, Obstacle> {
+    pub fn next(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
         next_step(own, self.cluster_id, &self.members, &self.serving)
     }
 
@@ -315,7 +319,7 @@ impl Others {
     ///
     /// # Errors
     /// Returns [`Obstacle::Refused`] if the membership change fails.
-    pub async fn carry_out(&self, step: &Step, own: &Returning) -> Result<(), Obstacle> {
+    pub async fn carry_out(&self, step: &Step, own: &RejoiningMember) -> Result<(), Obstacle> {
         let membership = self.client.membership();
         let result = match step {
             Step::Remove(member) => membership.remove(*member).await,
@@ -329,19 +333,19 @@ impl Others {
     /// the member to replace if the operator requests a replacement and this host has no record of
     /// its member.
     #[must_use]
-    pub fn namesake(&self, own: &Returning) -> Option<MemberId> {
+    pub fn find_by_name_and_peer_urls(&self, own: &RejoiningMember) -> Option<MemberId> {
         let is_match =
             |member: &&Member| has_peer_urls(member, &own.peer_urls) && member.name == own.name;
         self.members.iter().find(is_match).map(|member| member.id)
     }
 
     /// Returns the member that has the peer URLs of `own`.
-    pub(crate) fn member_with_peer_urls(&self, own: &Returning) -> Option<&Member> {
+    pub(crate) fn member_with_peer_urls(&self, own: &RejoiningMember) -> Option<&Member> {
         self.members.iter().find(|member| has_peer_urls(member, &own.peer_urls))
     }
 
     /// Returns the step that will follow once the member `own.lost` has been stopped.
-    pub(crate) fn next_step_once_stopped(&self, own: &Returning) -> Result<Step, Obstacle> {
+    pub(crate) fn next_step_once_stopped(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
         let mut serving = self.serving.clone();
         serving.retain(|id| Some(*id) != own.lost);
         next_step(own, self.cluster_id, &self.members, &serving)
@@ -382,7 +386,7 @@ impl Others {
     async fn connect_to_leader(&self) -> Option<Client> {
         let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?;
         for url in &leader.client_urls {
-            let connect = self.connect.at(url);
+            let connect = self.connect.with_endpoint(url);
             let connection = tokio::time::timeout(QUERY_TIMEOUT, Client::connect(&connect)).await;
             if let Ok(Ok(client)) = connection {
                 return Some(client);
@@ -423,7 +427,7 @@ async fn id_if_serving(
     own: Option<MemberId>,
 ) -> Option<MemberId> {
     for url in &member.client_urls {
-        let connect = connect.at(url);
+        let connect = connect.with_endpoint(url);
         let query = async { Client::connect(&connect).await?.status().await };
         if let Ok(Ok(status)) = tokio::time::timeout(QUERY_TIMEOUT, query).await
             && status.member_id == member.id
@@ -452,8 +456,8 @@ mod tests {
     }
 
     /// Returns member 3 of a three-member cluster, which has lost its data.
-    fn rejoining_member() -> Returning {
-        Returning {
+    fn rejoining_member() -> RejoiningMember {
+        RejoiningMember {
             name: "c".to_owned(),
             peer_urls: vec!["http://3:2380".to_owned()],
             lost: Some(MemberId(3)),
@@ -461,7 +465,11 @@ mod tests {
         }
     }
 
-    fn decide(own: &Returning, members: &[Member], serving: &[u64]) -> Result<Step, Obstacle> {
+    fn decide(
+        own: &RejoiningMember,
+        members: &[Member],
+        serving: &[u64],
+    ) -> Result<Step, Obstacle> {
         let serving = serving.iter().map(|id| MemberId(*id)).collect();
         next_step(own, CLUSTER, members, &serving)
     }
@@ -514,7 +522,8 @@ mod tests {
             Err(Obstacle::UrlsTaken(MemberId(7)))
         );
 
-        let from_other_cluster = Returning { cluster_id: Some(ClusterId(8)), ..rejoining_member() };
+        let from_other_cluster =
+            RejoiningMember { cluster_id: Some(ClusterId(8)), ..rejoining_member() };
         assert_eq!(
             decide(&from_other_cluster, &three_voters(), &[1, 2]),
             Err(Obstacle::OtherCluster(CLUSTER))

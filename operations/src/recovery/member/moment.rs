@@ -18,8 +18,12 @@ use crate::setup::trust;
 use crate::snapshots::resolve::{BuildOptions, Query, Stored};
 use crate::{Clock, Error};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::Folding;
+
 /// The inputs for saving a point in time from the change archive as a snapshot.
-pub struct Folding<'a> {
+pub struct PointInTimeImport<'a> {
     /// The settings that determine how the snapshot is compressed, encrypted and signed.
     pub settings: &'a Settings,
     /// A directory with enough disk space for a temporary copy of the database.
@@ -34,7 +38,7 @@ pub struct Folding<'a> {
     pub progress: Arc<dyn Progress>,
 }
 
-impl Folding<'_> {
+impl PointInTimeImport<'_> {
     /// Builds the point in time that `query` selects, saves it as a snapshot, and returns the
     /// snapshot's ID. If `query` selects an existing snapshot, returns that snapshot's ID instead.
     pub(super) async fn save(
@@ -57,7 +61,7 @@ impl Folding<'_> {
                 Stored::PointInTime(built) => built,
             };
 
-        database.seal().await?;
+        database.append_checksum().await?;
         let recipients = trust::recipients(self.settings, repository, now).await?.recipients;
         let request = ImportRequest {
             cluster: cluster.clone(),

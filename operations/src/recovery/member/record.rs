@@ -11,7 +11,7 @@ use etcdr_schemas::report::NodeStatus;
 use etcdr_schemas::{ClusterId, MemberId, NodePhase, RaftIndex};
 use serde::{Deserialize, Serialize};
 
-use crate::setup::state::{read, write};
+use crate::setup::state::{read_json, write_json};
 
 /// The last known identity and state of this host's member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ impl NodeFolder {
     /// # Errors
     /// Returns an error if the file exists but cannot be read.
     pub fn record(&self) -> io::Result<Option<MemberRecord>> {
-        read(&self.0.join("member.json"))
+        read_json(&self.0.join("member.json"))
     }
 
     /// Writes the member record, replacing the previous one.
@@ -103,7 +103,7 @@ impl NodeFolder {
     /// # Errors
     /// Returns an error if the file cannot be written.
     pub fn write_record(&self, record: &MemberRecord) -> io::Result<()> {
-        write(&self.0.join("member.json"), record)
+        write_json(&self.0.join("member.json"), record)
     }
 
     /// Writes the configuration file that etcd is started with.
@@ -120,7 +120,7 @@ impl NodeFolder {
     /// # Errors
     /// Returns an error if the file exists but cannot be read.
     pub fn etcd_settings(&self) -> io::Result<Option<serde_json::Value>> {
-        read(&self.etcd_file())
+        read_json(&self.etcd_file())
     }
 
     /// Returns the path of the configuration file that etcd is started with.
@@ -134,7 +134,7 @@ impl NodeFolder {
     ///
     /// # Errors
     /// Returns an error if the file cannot be removed.
-    pub fn forget(&self) -> io::Result<()> {
+    pub fn remove_record(&self) -> io::Result<()> {
         match std::fs::remove_file(self.0.join("member.json")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
@@ -146,7 +146,7 @@ impl NodeFolder {
     /// # Errors
     /// Returns an error if the file exists but cannot be read.
     pub fn status(&self) -> io::Result<Option<NodeStatus>> {
-        read(&self.0.join("status.json"))
+        read_json(&self.0.join("status.json"))
     }
 
     /// Writes the supervisor's status.
@@ -154,15 +154,15 @@ impl NodeFolder {
     /// # Errors
     /// Returns an error if the file cannot be written.
     pub fn write_status(&self, status: &NodeStatus) -> io::Result<()> {
-        write(&self.0.join("status.json"), status)
+        write_json(&self.0.join("status.json"), status)
     }
 
     /// Writes a request for the supervisor, replacing any request that it has not read yet.
     ///
     /// # Errors
     /// Returns an error if the file cannot be written.
-    pub fn order(&self, order: &Order) -> io::Result<()> {
-        write(&self.0.join("order.json"), order)
+    pub fn write_order(&self, order: &Order) -> io::Result<()> {
+        write_json(&self.0.join("order.json"), order)
     }
 
     /// Reads and deletes the pending request. Returns `None` if there is none.
@@ -172,7 +172,7 @@ impl NodeFolder {
     /// be executed again.
     pub fn take_order(&self) -> io::Result<Option<Order>> {
         let path = self.0.join("order.json");
-        let order = read(&path);
+        let order = read_json(&path);
         if !matches!(order, Ok(None)) {
             std::fs::remove_file(&path)?;
         }

@@ -18,21 +18,25 @@ use etcdr_schemas::manifest::{ImageKind, Member};
 use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::report::History;
 use etcdr_schemas::{
-    ClusterId, ClusterName, HasNotices as _, Hidden, MemberId, Notice, NoticeKind, NoticeLevel,
+    ClusterId, ClusterName, HasNotices as _, MemberId, NoProgress, Notice, NoticeKind, NoticeLevel,
     SnapshotId, Subcommand, message,
 };
 use futures_util::future::join_all;
 
 use super::etcd_settings::EtcdSettings;
-use super::moment::Folding;
+use super::moment::PointInTimeImport;
 use super::survivor::Survivor;
 use crate::Clock;
 pub use crate::Error;
 use crate::archive::Finder;
-use crate::recovery::restore::{self, Planned, Restorable};
+use crate::recovery::restore::{self, PlannedRestore, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored, find_snapshot, select};
 use crate::support::stop::StopFlag;
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Prepared, Proposing, confirmed};
 
 /// A recovery plan that the operator has not confirmed yet.
 #[derive(Debug)]
@@ -75,7 +79,7 @@ fn voters_and_undeclared(losses: &[LossDeclaration]) -> (Vec<Member>, Vec<Member
 }
 
 /// The inputs for proposing a recovery plan.
-pub struct Proposing<'a> {
+pub struct ProposalRequest<'a> {
     /// The repository that contains the backups and the loss declarations.
     pub repository: &'a Repository,
     /// The name of the cluster in the repository.
@@ -85,7 +89,7 @@ pub struct Proposing<'a> {
     /// The snapshot or point in time to restore, or `None` for the newest recovery point.
     pub snapshot: Option<SnapshotName>,
     /// The inputs for saving a point in time as a snapshot, if the plan restores archived changes.
-    pub folding: Folding<'a>,
+    pub folding: PointInTimeImport<'a>,
     /// The names of the members that the operator gives up.
     pub given_up: &'a [String],
     /// The keys that decrypt the snapshot.
@@ -98,7 +102,7 @@ pub struct Proposing<'a> {
     pub now: DateTime<Utc>,
 }
 
-impl Proposing<'_> {
+impl ProposalRequest<'_> {
     /// Builds a recovery plan, without storing the plan in the repository.
     ///
     /// # Errors
@@ -218,7 +222,7 @@ impl Proposing<'_> {
             Box::pin(select(settings, Query::new(&name, false), self.now)).await.secondary?;
 
         let copy = Subcommand::Copy.args(["--all", "--repository"]).value(&secondary);
-        let copy = copy.args(["--to"]).value(settings.config.repository.called());
+        let copy = copy.args(["--to"]).value(settings.config.repository.display_name());
         Some(NoticeKind::ReplicaNotUsed.with(message![
             format!("repository {secondary} has newer data. To restore that data, first run "),
             copy
@@ -321,7 +325,7 @@ fn restore_options(
 /// # Errors
 /// Returns [`Error::NoPlan`] if the stored object is not a valid plan, or an error from the
 /// repository.
-pub async fn confirmed(
+pub async fn read_confirmed_plan(
     repository: &Repository,
     cluster: &ClusterName,
     lost: ClusterId,
@@ -334,13 +338,13 @@ pub async fn confirmed(
 
 /// A restore that this host has planned and found to match the confirmed plan. Nothing has been
 /// written yet.
-pub struct Prepared {
-    planned: Planned,
+pub struct PreparedRestore {
+    planned: PlannedRestore,
     /// The directory into which the data is restored before it is moved into place.
     staging_dir: PathBuf,
 }
 
-impl Prepared {
+impl PreparedRestore {
     /// Opens the snapshot of a confirmed plan, plans its restore on this host, and checks that the
     /// result matches the confirmed plan.
     ///
@@ -386,7 +390,7 @@ impl Prepared {
     pub async fn carry_out(self, etcd: &EtcdSettings, clock: Arc<Clock>) -> Result<(), Error> {
         let Self { planned, staging_dir } = self;
         remove_dir_if_present(&staging_dir).map_err(Error::Install)?;
-        planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await?;
+        planned.carry_out(clock, Arc::new(NoProgress), &StopFlag::default()).await?;
         install_restored_data(&staging_dir, etcd).map_err(Error::Install)
     }
 }

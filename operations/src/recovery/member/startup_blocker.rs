@@ -14,7 +14,7 @@ const WAL_SEGMENT_BYTES: u64 = 64_000_000;
 /// Describes the first condition found that prevents etcd from running: a full disk, or an address
 /// that etcd cannot listen on. Returns `None` if there is no such condition.
 #[must_use]
-pub fn hindrance(settings: &EtcdSettings) -> Option<String> {
+pub fn find_startup_blocker(settings: &EtcdSettings) -> Option<String> {
     let dirs = [Some(settings.data_dir().to_owned()), settings.wal_dir()];
     let full_disk = dirs.iter().flatten().find_map(|dir| {
         let free_bytes =
@@ -26,7 +26,7 @@ pub fn hindrance(settings: &EtcdSettings) -> Option<String> {
         ))
     });
 
-    full_disk.or_else(|| settings.listens().iter().find_map(|url| bind_failure(url)))
+    full_disk.or_else(|| settings.listen_urls().iter().find_map(|url| bind_failure(url)))
 }
 
 /// Returns the reason why etcd cannot listen on `url`, if the address is in use or is not assigned
@@ -56,7 +56,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let check = |urls: String, expected: Option<&str>| {
             let settings = json!({"data-dir": dir.path(), "listen-peer-urls": urls});
-            let reason = hindrance(&EtcdSettings::of_file(settings).unwrap());
+            let reason = find_startup_blocker(&EtcdSettings::from_file(settings).unwrap());
             let is_expected = match expected {
                 Some(text) => reason.as_ref().is_some_and(|reason| reason.contains(text)),
                 None => reason.is_none(),

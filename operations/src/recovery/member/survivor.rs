@@ -39,7 +39,7 @@ impl Survivor {
     /// URLs.
     pub(super) async fn query(connect: &ConnectOptions, member: &Member) -> Option<Self> {
         for url in &member.client_urls {
-            let connect = connect.at(url);
+            let connect = connect.with_endpoint(url);
             let request = async { Client::connect(&connect).await?.status().await };
             if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, request).await
                 && status.member_id == member.id

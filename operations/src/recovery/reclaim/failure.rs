@@ -3,7 +3,7 @@
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Revision, Subcommand, message};
 
 use super::member_name;
-use crate::recovery::maintenance::{MemberSeen, Refusal};
+use crate::recovery::maintenance::{ObservedMember, Refusal};
 
 const SAFETY_NOTE: &str = "No keys were changed or deleted, and every step is safe to repeat.";
 
@@ -54,7 +54,7 @@ pub enum Failure {
 
 impl Failure {
     /// Converts a failed safety check into a failure, looking up member names in `statuses`.
-    pub(super) fn from_refusal(refusal: Refusal, statuses: &[MemberSeen]) -> Self {
+    pub(super) fn from_refusal(refusal: Refusal, statuses: &[ObservedMember]) -> Self {
         match refusal {
             Refusal::Unreachable(id, cause) => {
                 Self::Unreachable { member: member_name(id, statuses), cause }
@@ -72,7 +72,7 @@ impl Diagnose for Failure {
                 Subcommand::Recover,
                 " on its host. Then run this command again."
             ],
-            Self::Unhealthy(refusal) if refusal.passes() => {
+            Self::Unhealthy(refusal) if refusal.is_transient() => {
                 message!["Run this command again when the snapshot has finished."]
             }
             Self::Unhealthy(_) => message![

@@ -91,7 +91,8 @@ impl Adviser<'_> {
 
     /// Returns the client URL of this host's member, or the placeholder `URL` if it is unknown.
     fn own_url(&self) -> String {
-        let listed = self.facts.declarations.own.as_ref().and_then(|own| own.client_urls.first());
+        let listed =
+            self.facts.declarations.own_member.as_ref().and_then(|own| own.client_urls.first());
         let configured = self.facts.host.as_ref().map(Host::client_url);
         configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
     }
@@ -164,7 +165,7 @@ impl Adviser<'_> {
     /// That member is replaced only if an intact majority remains to copy the data from.
     fn advise_on_corrupt_alarm(&self) -> Vec<RecoverInstruction> {
         let facts = self.facts;
-        let Some(own) = facts.own.status() else { return Vec::new() };
+        let Some(own) = facts.own_state.status() else { return Vec::new() };
         let is_corrupt =
             |id| own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT" && alarm.member_id == id);
         let (corrupt, intact): (Vec<_>, Vec<_>) =
@@ -193,7 +194,7 @@ impl Adviser<'_> {
     fn advise_on_risky_restore(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
         let render = |command| self.request.render(command);
         let diagnose_again = render(Subcommand::Recover.command());
-        let can_restore_files = !self.facts.health.restorable.is_empty();
+        let can_restore_files = !self.facts.health.restorable_files.is_empty();
 
         Some(match situation {
             Situation::Behind => self.on_this_host(
@@ -247,20 +248,21 @@ impl Adviser<'_> {
                 "Restore the missing host files first:",
                 self.request.render_confirmed(&Action::RestoreFiles),
             ),
-            Situation::FilesMissing if health.missing.iter().any(|file| is_shared(file)) => self
-                .on_this_host(
+            Situation::FilesMissing if health.missing_files.iter().any(|file| is_shared(file)) => {
+                self.on_this_host(
                     "etcd and the API server cannot start without the missing files, and newly \
                      generated files would not match the cluster. Copy the missing files from \
                      another control-plane host or from a backup. To see which files remain:",
                     format!("ls -lR {kubernetes_dir}/pki"),
-                ),
+                )
+            }
             Situation::FilesMissing => self.on_this_host(
                 "Certificates are missing, but their CAs are present. Regenerate the \
                  certificates. Add --config if this cluster has a kubeadm configuration file:",
                 "kubeadm init phase certs all".to_owned(),
             ),
             Situation::OtherAuthorities => {
-                let token = health.other_authorities.iter().find(|file| is_server_token(file));
+                let token = health.mismatched_ca_files.iter().find(|file| is_server_token(file));
                 let (why, path) = match token {
                     Some(token) => (
                         "This host's server token differs from the saved token, so it cannot \

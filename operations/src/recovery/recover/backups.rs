@@ -94,8 +94,8 @@ impl Backups {
         };
 
         let identities = settings.identities().unwrap_or_default();
-        let finder =
-            Finder::new(&repository, cluster, &identities, now).with_memory(Memory::of(settings));
+        let finder = Finder::new(&repository, cluster, &identities, now)
+            .with_memory(Memory::from_settings(settings));
         let mut snapshot_id = newest.went_back_from.unwrap_or(newest.id);
         self.points = recovery_points(&finder, last_period, newest).await;
 
@@ -167,7 +167,7 @@ async fn recovery_points(
     let before_rollback = match finder.find(MomentName::Now, None).await {
         Ok(Some(point)) => point
             .set_back
-            .filter(|rollback| rollback.is_told(last_period.last, finder.now))
+            .filter(|rollback| rollback.should_report_loss(last_period.last, finder.now))
             .map(|rollback| {
                 (rollback.name(point.history.cluster_id), rollback.at, rollback.revision)
             }),

@@ -13,13 +13,13 @@ use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 
 /// Waits until this host's member serves linearizable reads, and returns a client for it.
-pub(super) async fn serving_etcd(host: &Host, on_event: OnEvent<'_>) -> Result<Client, Error> {
+pub(super) async fn wait_for_etcd(host: &Host, on_event: OnEvent<'_>) -> Result<Client, Error> {
     let mut wait = Wait::start(on_event);
     let waiting_for = "etcd to serve requests";
 
     loop {
         let attempt = async {
-            let client = Client::connect(&host.connect()).await?;
+            let client = Client::connect(&host.connect_options()).await?;
             client.current_revision().await.map(|_| client)
         };
         let error = match wait.run_attempt(waiting_for, attempt).await {
@@ -50,7 +50,7 @@ pub(super) async fn check_cluster_identity(
 /// Checks that etcd's HashKV matches the one that the restore computed. Returns `false` if the
 /// hashes cannot be compared, because etcd has accepted writes since then and no longer hashes that
 /// revision.
-pub(super) async fn hash(client: &Client, expected: OfflineHash) -> Result<bool, Error> {
+pub(super) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> Result<bool, Error> {
     let response = match client.hash_kv(Some(expected.revision)).await {
         // Older versions of etcd hash a compacted revision only if it is the current one.
         Err(NodeError::Revision { .. }) => client.hash_kv(None).await,
@@ -75,7 +75,7 @@ pub(super) fn unconfirmed_error(error: impl std::fmt::Display) -> Error {
 }
 
 /// Waits until the API server is ready and can decrypt Secrets, and returns a client for it.
-pub(super) async fn api_server(
+pub(super) async fn wait_for_api_server(
     host: &Host,
     kubernetes_dir: &Path,
     on_event: OnEvent<'_>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::RecoverStep;
-use etcdr_schemas::{Hidden, Notice};
+use etcdr_schemas::{NoProgress, Notice};
 use futures_util::future::LocalBoxFuture;
 
 use crate::setup::settings::Settings;
@@ -86,7 +86,7 @@ impl Context<'_> {
             scope: Scope::OneRepository,
             snapshot_only: false,
             scratch: std::env::temp_dir(),
-            progress: Arc::new(Hidden),
+            progress: Arc::new(NoProgress),
             now: (self.clock)(),
         }
     }

@@ -19,9 +19,9 @@ pub(super) struct Declarations {
     /// The ID of the etcd cluster, or `None` if it is unknown.
     pub(super) cluster_id: Option<ClusterId>,
     /// This host's member, or `None` if it is unknown.
-    pub(super) own: Option<Member>,
+    pub(super) own_member: Option<Member>,
     /// The members on other hosts.
-    pub(super) others: Vec<Member>,
+    pub(super) other_members: Vec<Member>,
 }
 
 impl Declarations {
@@ -32,7 +32,9 @@ impl Declarations {
         settings: &Settings,
         now: DateTime<Utc>,
     ) -> Result<bool, Error> {
-        let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own) else { return Ok(false) };
+        let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own_member) else {
+            return Ok(false);
+        };
 
         // Without permission to delete, an earlier declaration remains. The final read checks
         // whether a valid declaration exists.
@@ -42,7 +44,7 @@ impl Declarations {
             format: RECOVERY_FORMAT,
             cluster_id,
             member_id: own.id,
-            members: self.others.iter().chain([own]).cloned().collect(),
+            members: self.other_members.iter().chain([own]).cloned().collect(),
             raft_index: RaftIndex::default(),
             repository_id: None,
             why: "its etcd was stopped for a recovery".to_owned(),
@@ -61,7 +63,9 @@ impl Declarations {
 
     /// Deletes this host's declaration from the repository.
     pub(super) async fn withdraw(&self, settings: &Settings) -> Result<(), Error> {
-        let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own) else { return Ok(()) };
+        let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own_member) else {
+            return Ok(());
+        };
         let repository = settings.open().await?;
         Ok(repository.withdraw_loss(&settings.config.cluster, cluster_id, own.id).await?)
     }

@@ -22,7 +22,7 @@ use super::join::{Join, check_join};
 use super::local::{LocalDatabase, revision_of};
 use super::members::{self, MemberState, MemberStatus, Peer};
 use super::request::Request;
-use super::target::Expectation;
+use super::target::ExpectedCluster;
 use super::{confirm, findings};
 use crate::Error;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
@@ -97,7 +97,11 @@ impl Members {
                 .map(|peer| (peer.member.clone(), Answer::of(&peer.state)))
                 .collect(),
             peers,
-            declarations: Declarations { cluster_id, own: own_members.into_iter().next(), others },
+            declarations: Declarations {
+                cluster_id,
+                own_member: own_members.into_iter().next(),
+                other_members: others,
+            },
         }
     }
 
@@ -258,9 +262,9 @@ impl Survey {
     /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
     pub fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
         let mut health = self.facts().health;
-        health.add_host(host, now);
+        health.check_kubeadm_host(host, now);
         self.kubelet = matches!(self.etcd, Etcd::Serves { .. }) || !health.is_kubelet_stopped;
-        (self.expired, self.missing) = (health.expired, health.missing);
+        (self.expired, self.missing) = (health.expired_certificates, health.missing_files);
     }
 
     /// Returns etcd's revision and the highest revision in the repository, if etcd is behind the
@@ -276,12 +280,14 @@ impl Survey {
     pub fn sentences(&self, members: &Members) -> Vec<String> {
         let mut facts = self.facts();
         if let Ok(own) = &members.own {
-            facts.data.iter_mut().for_each(|data| data.cluster_id = Some(own.cluster_id));
-            if let MemberState::Serving(status) | MemberState::NoQuorum(status) = &mut facts.own {
+            facts.database.iter_mut().for_each(|data| data.cluster_id = Some(own.cluster_id));
+            if let MemberState::Serving(status) | MemberState::NoQuorum(status) =
+                &mut facts.own_state
+            {
                 status.cluster_id = own.cluster_id;
             }
         }
-        findings::sentences(&Facts { peers: members.peers.clone(), ..facts })
+        findings::describe_facts(&Facts { peers: members.peers.clone(), ..facts })
     }
 
     /// Converts the survey into [`Facts`], with neutral values for the fields that it does not
@@ -301,17 +307,17 @@ impl Survey {
 
         let mut facts = Facts::new(String::new(), self.data_dir.clone());
         facts.host = StaticPod::parse(etcd).and_then(|pod| Host::new(pod, None).ok());
-        facts.data = self.data.map(|revision| LocalDatabase {
+        facts.database = self.data.map(|revision| LocalDatabase {
             path: self.data_dir.join(DATABASE),
             revision: Some(revision),
             ..LocalDatabase::default()
         });
         facts.health = HostHealth {
-            expired: self.expired.clone(),
-            missing: self.missing.clone(),
-            restorable: self.restorable.clone(),
-            needs_restorable: !self.restorable.is_empty(),
-            other_authorities: self.other_authorities.clone(),
+            expired_certificates: self.expired.clone(),
+            missing_files: self.missing.clone(),
+            restorable_files: self.restorable.clone(),
+            needs_restorable_files: !self.restorable.is_empty(),
+            mismatched_ca_files: self.other_authorities.clone(),
             free_bytes: Some(self.free),
             is_kubelet_stopped: !self.kubelet,
             ..HostHealth::default()
@@ -321,11 +327,11 @@ impl Survey {
 
         match &self.etcd {
             Etcd::Serves { revision, alarms } => {
-                facts.own = MemberState::Serving(status(*revision, alarms.clone()));
+                facts.own_state = MemberState::Serving(status(*revision, alarms.clone()));
             }
             Etcd::NoQuorum => {
                 let revision = self.data.unwrap_or_default();
-                facts.own = MemberState::NoQuorum(status(revision, Vec::new()));
+                facts.own_state = MemberState::NoQuorum(status(revision, Vec::new()));
             }
             Etcd::ServesElsewhere(url) | Etcd::Replaced(url) => {
                 let (name, peer_urls, client_urls) = (url.clone(), Vec::new(), vec![url.clone()]);
@@ -350,8 +356,9 @@ pub fn advice(survey: &Survey, undelete: Option<&str>) -> Option<Instead> {
     let situation = if is_replaced { Situation::Replaced } else { diagnose(&facts) };
 
     let request = Request { manifests: MANIFESTS.into(), ..Request::default() };
-    let mut instead =
-        super::instead(Adviser { request: &request, facts: &facts }.advise(situation).first()?);
+    let mut instead = super::to_alternative(
+        Adviser { request: &request, facts: &facts }.advise(situation).first()?,
+    );
     if let Some(command) = undelete.filter(|_| situation == Situation::Healthy) {
         command.clone_into(&mut instead.command);
     }
@@ -364,7 +371,7 @@ pub async fn checklist(host: &Host) -> Vec<String> {
     if host.api_url().is_none() {
         return Vec::new();
     }
-    match ApiServer::new(host, Recovery::at(Path::new(MANIFESTS)).kubernetes_dir()) {
+    match ApiServer::new(host, Recovery::new(Path::new(MANIFESTS)).kubernetes_dir()) {
         Ok(api_server) => super::checklist::run(host, &api_server).await,
         Err(error) => vec![super::checklist::manual_checklist(host, &error)],
     }
@@ -386,7 +393,7 @@ impl Recovery {
     pub fn resume(&self, host: &Host, members: &Members) -> Result<(), Error> {
         let own = old_member(&host.data_dir, host.wal_dir.as_deref());
         members.check_same_cluster(own.and_then(|own| own.cluster_id))?;
-        self.unpark()
+        self.unpark_manifests()
     }
 
     /// Stops the API server and etcd.
@@ -409,10 +416,10 @@ impl Recovery {
         host: &Host,
         restored: Option<OfflineHash>,
     ) -> Result<(), Error> {
-        self.place_etcd(&host.alone())?;
-        let client = confirm::serving_etcd(host, &|_| {}).await?;
+        self.install_etcd_manifest(&host.single_member_initial_cluster())?;
+        let client = confirm::wait_for_etcd(host, &|_| {}).await?;
         match restored {
-            Some(hash) => confirm::hash(&client, hash).await.map(drop),
+            Some(hash) => confirm::compare_hash_kv(&client, hash).await.map(drop),
             None => Ok(()),
         }
     }
@@ -429,7 +436,8 @@ impl Recovery {
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let on_event = &|_: super::context::Event<'_>| {};
-        check_join(host, &host.connect(), url, &Expectation::default(), on_event).await?;
+        check_join(host, &host.connect_options(), url, &ExpectedCluster::default(), on_event)
+            .await?;
         self.stop_pods(host, on_event).await?;
 
         let join = Join { recovery: self, host, url, cluster_id: None, on_event };
@@ -446,7 +454,7 @@ impl Recovery {
         let started = self.journal()?.map_or(DateTime::UNIX_EPOCH, |journal| journal.began_at);
         let join = Join { recovery: self, host, url, cluster_id: None, on_event: &|_| {} };
         join.become_voter(started).await?;
-        confirm::serving_etcd(host, &|_| {}).await.map(drop)
+        confirm::wait_for_etcd(host, &|_| {}).await.map(drop)
     }
 
     /// Starts the API server, and waits until it is ready.
@@ -455,9 +463,9 @@ impl Recovery {
     /// Returns an error if the API server does not become ready.
     #[deprecated(note = "use `recover::run`")]
     pub async fn start_api_server(&self, host: &Host) -> Result<(), Error> {
-        self.place_api_server()?;
+        self.install_api_server_manifest()?;
         if host.api_url().is_some() {
-            confirm::api_server(host, self.kubernetes_dir(), &|_| {}).await?;
+            confirm::wait_for_api_server(host, self.kubernetes_dir(), &|_| {}).await?;
         }
         Ok(())
     }

@@ -116,7 +116,9 @@ pub(super) fn diagnose(facts: &Facts) -> Situation {
 
     match (facts.own_serving(), facts.serving_peer()) {
         (Some(own_status), _) => diagnose_serving(facts, own_status),
-        (None, Some(_)) if facts.is_only_stopped && has_usable_data(facts) => Situation::Stopped,
+        (None, Some(_)) if facts.is_stopped_with_original_data && has_usable_data(facts) => {
+            Situation::Stopped
+        }
         (None, Some(_)) => Situation::MemberLost,
         (None, None) => diagnose_outage(facts),
     }
@@ -143,20 +145,20 @@ fn diagnose_host(facts: &Facts) -> Option<Situation> {
         facts.backups.files.as_ref().is_some_and(|saved| saved.is_from_other_host);
     // Without usable data, the host needs a restore or a join. Both also restore the host files and
     // start the kubelet.
-    let are_files_the_cause = has_usable_data(facts) || !health.missing.is_empty();
-    let needs_kubelet = facts.own.serving().is_none() && !health.needs_restorable;
+    let are_files_the_cause = has_usable_data(facts) || !health.missing_files.is_empty();
+    let needs_kubelet = facts.own_state.serving().is_none() && !health.needs_restorable_files;
 
     let problems = [
         (facts.host.is_none() && has_only_shared_files, Situation::NoSavedFiles),
-        (health.missing.iter().any(|file| is_shared(file)), Situation::FilesMissing),
+        (health.missing_files.iter().any(|file| is_shared(file)), Situation::FilesMissing),
         (
-            !health.other_authorities.is_empty() && facts.own_serving().is_none(),
+            !health.mismatched_ca_files.is_empty() && facts.own_serving().is_none(),
             Situation::OtherAuthorities,
         ),
-        (health.needs_restorable && are_files_the_cause, Situation::FilesLost),
-        (!health.missing.is_empty(), Situation::FilesMissing),
+        (health.needs_restorable_files && are_files_the_cause, Situation::FilesLost),
+        (!health.missing_files.is_empty(), Situation::FilesMissing),
         (health.is_kubelet_stopped && needs_kubelet, Situation::KubeletStopped),
-        (!health.expired.is_empty(), Situation::CertificatesExpired),
+        (!health.expired_certificates.is_empty(), Situation::CertificatesExpired),
         (health.is_disk_full(), Situation::DiskFull),
     ];
     problems.into_iter().find_map(|(applies, situation)| applies.then_some(situation))
@@ -217,7 +219,7 @@ fn diagnose_outage(facts: &Facts) -> Situation {
 
     // A cluster that was started by accident has a low revision. Foreign data that is not behind
     // the backups therefore belongs to an unrelated cluster.
-    let own_and_backups = facts.own.serving().zip(facts.backup_revision());
+    let own_and_backups = facts.own_state.serving().zip(facts.backup_revision());
     if own_and_backups.is_some_and(|(own, backup_revision)| own.revision >= backup_revision) {
         Situation::OtherCluster
     } else if serving().any(is_this_cluster) {

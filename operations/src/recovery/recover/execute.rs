@@ -22,7 +22,7 @@ use super::facts::Facts;
 use super::findings::{describe_source, format_paths};
 use super::host_control::Recovery;
 use super::join::{Join, identify_cluster};
-use super::journal::{Done, Journal, Origin, receipt};
+use super::journal::{Journal, Origin, RecoveryPhase, receipt};
 use super::local::{database_in, revision_of};
 use super::members::is_same_host;
 use super::plan::{RestoreSource, SourceData, Task, check_peers, join_options};
@@ -35,11 +35,11 @@ use super::restore::restore_in_place;
 use super::save::save;
 use super::space::reclaim_space;
 use super::steps::StepRecorder;
-use super::target::Expectation;
+use super::target::ExpectedCluster;
 use super::wait::{POD_TIMEOUT, Wait};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
-use crate::recovery::restore::Opened;
+use crate::recovery::restore::OpenedSource;
 use crate::snapshots::resolve::DATABASE;
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
@@ -123,7 +123,7 @@ impl Execution<'_> {
             Task::ReclaimSpace => return Ok(()),
         };
 
-        self.recovery.note(&journal)?;
+        self.recovery.write_journal(&journal)?;
         self.run_phases(host, journal).await
     }
 
@@ -135,14 +135,14 @@ impl Execution<'_> {
 
         // Skip a member that is behind the backups, because its outdated data would become the
         // newest backup.
-        let has_newest_data = facts.own.status().is_some()
+        let has_newest_data = facts.own_state.status().is_some()
             && facts.local_revision().is_some()
             && facts.local_revision() >= facts.backup_revision();
         if !has_newest_data || sources.iter().any(|source| source.is_data_dir(facts)) {
             return;
         }
 
-        match save(self.context, &host.connect(), Duration::ZERO).await {
+        match save(self.context, &host.connect_options(), Duration::ZERO).await {
             Ok(()) => self.steps.record("Saved a snapshot of the current data"),
             Err(reason) => self.context.notify(&NoticeKind::RecoverSaveFailed.with(format!(
                 "cannot save a snapshot of the current data (the data is still kept in the old \
@@ -154,12 +154,12 @@ impl Execution<'_> {
     /// Restores the missing host files, and restarts the kubelet if its kubeconfig was among them.
     async fn restore_files(&self) -> Result<(), Error> {
         let Some(saved) = &self.facts.backups.files else { return Ok(()) };
-        let count = self.recovery.put_back(&saved.files)?;
+        let count = self.recovery.restore_missing_files(&saved.files)?;
         if count == 0 {
             return Ok(());
         }
 
-        if self.facts.health.restorable.iter().any(|file| file.ends_with("kubelet.conf")) {
+        if self.facts.health.restorable_files.iter().any(|file| file.ends_with("kubelet.conf")) {
             self.recovery.restart_kubelet().await;
         }
         let files = counted(count, "host file");
@@ -218,7 +218,7 @@ impl Execution<'_> {
     /// Starts the pods with unchanged manifests, and waits for the etcd process. etcd may still
     /// need the other members before it can serve.
     async fn unpark(&self, host: &Host) -> Result<(), Error> {
-        self.recovery.unpark()?;
+        self.recovery.unpark_manifests()?;
 
         let mut wait = Wait::start(self.context.on_event);
         while !host.etcd_process().is_running() {
@@ -262,7 +262,7 @@ impl Execution<'_> {
         let repository = &self.context.settings.config.repository;
         Journal {
             stopped: facts.peers.iter().map(|peer| peer.member.name.clone()).collect(),
-            repository: repository.is_copy().then(|| repository.called().to_owned()),
+            repository: repository.is_copy().then(|| repository.display_name().to_owned()),
             highest_revision,
             replay,
             join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
@@ -274,9 +274,9 @@ impl Execution<'_> {
     async fn run_phases(&mut self, host: &Host, mut journal: Journal) -> Result<(), Error> {
         let is_restore = !matches!(journal.origin, Origin::Cluster(_));
         match journal.origin.clone() {
-            _ if journal.done == Done::Confirmed => {
-                self.recovery.unpark()?;
-                confirm::serving_etcd(host, self.context.on_event).await?;
+            _ if journal.done == RecoveryPhase::Confirmed => {
+                self.recovery.unpark_manifests()?;
+                confirm::wait_for_etcd(host, self.context.on_event).await?;
             }
             Origin::Cluster(url) => Box::pin(self.join(host, &url, &mut journal)).await?,
             _ => Box::pin(self.restore(host, &mut journal)).await?,
@@ -287,7 +287,7 @@ impl Execution<'_> {
             self.report_missing_members(host, &journal).await;
         }
 
-        match save(self.context, &host.connect(), AGENT_START_TIMEOUT).await {
+        match save(self.context, &host.connect_options(), AGENT_START_TIMEOUT).await {
             Ok(()) => self.steps.record("Saved a snapshot"),
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
@@ -304,13 +304,13 @@ impl Execution<'_> {
         }
 
         self.report.running = true;
-        self.record_phase(&mut journal, Done::Started)
+        self.record_phase(&mut journal, RecoveryPhase::Started)
     }
 
     /// Records in the journal that `phase` has been completed.
-    fn record_phase(&self, journal: &mut Journal, phase: Done) -> Result<(), Error> {
+    fn record_phase(&self, journal: &mut Journal, phase: RecoveryPhase) -> Result<(), Error> {
         journal.done = phase;
-        self.recovery.note(journal)
+        self.recovery.write_journal(journal)
     }
 
     /// Restores the data directory, starts etcd on it, and confirms that etcd serves the restored
@@ -319,7 +319,7 @@ impl Execution<'_> {
         let Self { context, recovery, .. } = *self;
         let mut restore_receipt = receipt(host, journal);
 
-        if journal.done == Done::Decided {
+        if journal.done == RecoveryPhase::Decided {
             self.stop_pods(host).await?;
             Box::pin(self.stage_source(host, journal)).await?;
             if restore_receipt.is_none() {
@@ -329,7 +329,7 @@ impl Execution<'_> {
             }
 
             journal.before = journal.moved_aside(host);
-            self.record_phase(journal, Done::Restored)?;
+            self.record_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!("Restored {}", host.data_dir.display()));
         }
 
@@ -339,8 +339,8 @@ impl Execution<'_> {
         let missing_receipt =
             || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
         let restore_receipt = restore_receipt.ok_or_else(missing_receipt)?;
-        recovery.place_etcd(&host.alone())?;
-        let client = confirm::serving_etcd(host, context.on_event).await?;
+        recovery.install_etcd_manifest(&host.single_member_initial_cluster())?;
+        let client = confirm::wait_for_etcd(host, context.on_event).await?;
         confirm::check_cluster_identity(
             &client,
             restore_receipt.plan.cluster_id,
@@ -348,8 +348,8 @@ impl Execution<'_> {
         )
         .await?;
 
-        let is_compared = confirm::hash(&client, restore_receipt.hash_kv).await?;
-        self.record_phase(journal, Done::Confirmed)?;
+        let is_compared = confirm::compare_hash_kv(&client, restore_receipt.hash_kv).await?;
+        self.record_phase(journal, RecoveryPhase::Confirmed)?;
         if is_compared {
             self.steps.record("Started etcd, and confirmed its cluster ID, revision and HashKV");
         } else {
@@ -381,7 +381,7 @@ impl Execution<'_> {
         }
 
         let in_data_dir = database_in(&host.data_dir).filter(|own_path| own_path == path);
-        let replayed_file = replayed.as_ref().and_then(Opened::written_file);
+        let replayed_file = replayed.as_ref().and_then(OpenedSource::written_file);
         if let Some(database) = replayed_file.or(in_data_dir.as_deref()) {
             let copy = self.recovery.copy_database(database)?;
             // Journals written by earlier versions record the bump, but not the highest revision.
@@ -392,7 +392,7 @@ impl Execution<'_> {
         }
 
         journal.replay = None;
-        self.recovery.note(journal)
+        self.recovery.write_journal(journal)
     }
 
     /// Replaces this host's member with a new member of the cluster at `url`, and confirms that it
@@ -402,7 +402,7 @@ impl Execution<'_> {
         let on_event = context.on_event;
         let mut join = Join { recovery, host, url, cluster_id: journal.joined_cluster, on_event };
 
-        if journal.done == Done::Decided {
+        if journal.done == RecoveryPhase::Decided {
             self.stop_pods(host).await?;
             if journal.join.wait && self.facts.local_revision().is_some() {
                 let undo = self.request.render_confirmed(&Action::Undo);
@@ -411,16 +411,22 @@ impl Execution<'_> {
 
             // Read the revision again, because the member may have accepted more writes before it
             // stopped.
-            let mut expectation = Expectation::new(self.facts, journal.join, self.request.force);
+            let mut expectation =
+                ExpectedCluster::new(self.facts, journal.join, self.request.force);
             let final_revision = revision_of(&host.data_dir.join(DATABASE));
             expectation.local_revision = expectation.local_revision.and(final_revision);
-            let target = identify_cluster(&host.connect().at(url), &expectation, on_event).await?;
+            let target = identify_cluster(
+                &host.connect_options().with_endpoint(url),
+                &expectation,
+                on_event,
+            )
+            .await?;
 
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
             join.retire_old_member((context.clock)()).await?;
             journal.before = journal.moved_aside(host);
-            self.record_phase(journal, Done::Restored)?;
+            self.record_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!(
                 "Found cluster {}, and moved the old data aside",
                 target.cluster_id
@@ -428,13 +434,13 @@ impl Execution<'_> {
         }
 
         join.become_voter((context.clock)()).await?;
-        let client = confirm::serving_etcd(host, on_event).await?;
+        let client = confirm::wait_for_etcd(host, on_event).await?;
         if let Some(cluster_id) = join.cluster_id {
             confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
         }
         join.disarm_stale_alarms().await.map_err(confirm::unconfirmed_error)?;
 
-        self.record_phase(journal, Done::Confirmed)?;
+        self.record_phase(journal, RecoveryPhase::Confirmed)?;
         self.steps.record("Joined the cluster as a voting member");
         Ok(())
     }
@@ -445,9 +451,10 @@ impl Execution<'_> {
         let recovery = self.recovery;
         let mut api_server = None;
         if host.api_server.is_some() {
-            recovery.place_api_server()?;
+            recovery.install_api_server_manifest()?;
             let directory = recovery.kubernetes_dir();
-            api_server = Some(confirm::api_server(host, directory, self.context.on_event).await?);
+            api_server =
+                Some(confirm::wait_for_api_server(host, directory, self.context.on_event).await?);
             self.steps.record("The API server is ready, and can list Secrets");
         }
 
@@ -526,6 +533,6 @@ fn database_origin(path: PathBuf, highest: Option<Revision>) -> Origin {
 
 /// Returns the member list of this host's etcd, or an empty list if the request fails.
 async fn current_members(host: &Host) -> Vec<Member> {
-    let list = async { Client::connect(&host.connect()).await?.member_list(false).await };
+    let list = async { Client::connect(&host.connect_options()).await?.member_list(false).await };
     list.await.unwrap_or_default()
 }

@@ -27,19 +27,19 @@ pub(super) struct Facts {
     pub(super) health: HostHealth,
     pub(super) data_dir: PathBuf,
     /// The database in the data directory, or `None` if there is neither a database nor a WAL.
-    pub(super) data: Option<LocalDatabase>,
+    pub(super) database: Option<LocalDatabase>,
     /// The other databases on this host. They are listed only if the run may restore.
-    pub(super) copies: Vec<LocalDatabase>,
+    pub(super) database_copies: Vec<LocalDatabase>,
     /// The database that `--from` or `--undo` refers to.
-    pub(super) requested: Option<LocalDatabase>,
+    pub(super) requested_database: Option<LocalDatabase>,
 
     /// The state of this host's member.
-    pub(super) own: MemberState,
+    pub(super) own_state: MemberState,
     /// The members on other hosts, sorted by name.
     pub(super) peers: Vec<Peer>,
     pub(super) declarations: Declarations,
     /// The members that have recorded in the repository that they are stopped.
-    pub(super) declared: Vec<MemberId>,
+    pub(super) declared_stopped: Vec<MemberId>,
 
     pub(super) backups: Backups,
     /// `true` if the newest backups come from a clone of the cluster that uses other peer URLs.
@@ -50,7 +50,7 @@ pub(super) struct Facts {
     /// The journal of the last recovery on this host, finished or not.
     pub(super) journal: Option<Journal>,
     /// `true` if this host was stopped for a recovery and still has its original data.
-    pub(super) is_only_stopped: bool,
+    pub(super) is_stopped_with_original_data: bool,
     /// `true` if etcd's static pod manifest has been moved out of the manifests directory.
     pub(super) is_parked: bool,
 }
@@ -63,18 +63,18 @@ impl Facts {
             host: None,
             health: HostHealth::default(),
             data_dir,
-            data: None,
-            copies: Vec::new(),
-            requested: None,
-            own: MemberState::Refused,
+            database: None,
+            database_copies: Vec::new(),
+            requested_database: None,
+            own_state: MemberState::Refused,
             peers: Vec::new(),
             declarations: Declarations::default(),
-            declared: Vec::new(),
+            declared_stopped: Vec::new(),
             backups: Backups::default(),
             are_backups_of_clone: false,
             is_archive_advancing: false,
             journal: None,
-            is_only_stopped: false,
+            is_stopped_with_original_data: false,
             is_parked: false,
         }
     }
@@ -86,7 +86,7 @@ impl Facts {
     pub(super) fn cluster_uid(&self) -> Option<&str> {
         let statuses = self.member_states().filter_map(MemberState::status);
         let from_members = statuses.map(|status| (Some(status.revision), &status.cluster_uid));
-        let from_disk = self.data.iter().map(|data| (data.revision, &data.cluster_uid));
+        let from_disk = self.database.iter().map(|data| (data.revision, &data.cluster_uid));
 
         let candidates = from_members.chain(from_disk).filter(|(_, uid)| uid.is_some());
         self.backups.cluster_uid.as_deref().or_else(|| candidates.max()?.1.as_deref())
@@ -105,22 +105,23 @@ impl Facts {
     /// Returns the revision of this host's database file, or `None` if the file is corrupt or
     /// belongs to another Kubernetes cluster.
     fn disk_revision(&self) -> Option<Revision> {
-        let data = self.data.as_ref()?;
-        let uid = self.own.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+        let data = self.database.as_ref()?;
+        let uid = self.own_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
         data.intact_revision().filter(|_| !self.is_foreign(uid.as_deref()))
     }
 
     /// Returns the revision of this host's data, including writes that the running member has not
     /// flushed to the database file yet.
     pub(super) fn local_revision(&self) -> Option<Revision> {
-        let running_revision = self.own.status().map(|status| status.revision);
+        let running_revision = self.own_state.status().map(|status| status.revision);
         self.disk_revision().and_then(|on_disk| running_revision.max(Some(on_disk)))
     }
 
     /// Returns the revision that a restore of this host's data reaches, including the writes that
     /// can be replayed from the WAL.
     pub(super) fn restorable_revision(&self) -> Option<Revision> {
-        let data = self.data.as_ref().filter(|data| !self.is_foreign(data.cluster_uid.as_deref()));
+        let data =
+            self.database.as_ref().filter(|data| !self.is_foreign(data.cluster_uid.as_deref()));
         let replayed = data.and_then(LocalDatabase::replayed).map(|replayed| replayed.revision);
         replayed.or(self.local_revision())
     }
@@ -135,20 +136,20 @@ impl Facts {
         let member_revisions =
             self.member_states().filter_map(MemberState::status).map(|status| status.revision);
         let disk_revision =
-            self.data.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
+            self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
         member_revisions.max().max(disk_revision).max(self.backups.revision())
     }
 
     /// Returns the ID of the cluster that this host's data belongs to.
     pub(super) fn own_cluster_id(&self) -> Option<ClusterId> {
-        let running_id = self.own.status().map(|status| status.cluster_id);
-        running_id.or_else(|| self.data.as_ref()?.cluster_id)
+        let running_id = self.own_state.status().map(|status| status.cluster_id);
+        running_id.or_else(|| self.database.as_ref()?.cluster_id)
     }
 
     /// Returns the status of this host's member if it serves this cluster's data and is not behind
     /// the backups.
     pub(super) fn own_serving(&self) -> Option<&MemberStatus> {
-        self.own.serving().filter(|status| {
+        self.own_state.serving().filter(|status| {
             !self.is_foreign(status.cluster_uid.as_deref())
                 && Some(status.revision) >= self.backup_revision()
         })
@@ -173,12 +174,12 @@ impl Facts {
 
     /// Returns `true` if this host's member serves foreign data or is behind the backups.
     pub(super) fn serves_wrong_data(&self) -> bool {
-        self.own.serving().is_some() && self.own_serving().is_none()
+        self.own_state.serving().is_some() && self.own_serving().is_none()
     }
 
     /// Returns the states of the peers and of this host's member.
     pub(super) fn member_states(&self) -> impl Iterator<Item = &MemberState> {
-        self.peers.iter().map(|peer| &peer.state).chain([&self.own])
+        self.peers.iter().map(|peer| &peer.state).chain([&self.own_state])
     }
 
     /// Returns the peers that are still members of the cluster.
@@ -193,7 +194,7 @@ impl Facts {
         let saved = self.backups.snapshot.iter().flat_map(|snapshot| &snapshot.alarms);
 
         live.chain(saved).any(|alarm| alarm.kind == "CORRUPT")
-            || self.data.as_ref().is_some_and(|data| data.has_corrupt_alarm)
+            || self.database.as_ref().is_some_and(|data| data.has_corrupt_alarm)
     }
 
     /// Returns the journal if the last recovery was interrupted.

@@ -83,10 +83,10 @@ impl SavedFiles {
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Self {
         let saved_pod =
-            |name| StaticPod::saved(files.iter().find(|file| file.path.ends_with(name))?);
+            |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
         let host = saved_pod(ETCD).and_then(|etcd| Host::new(etcd, saved_pod(API_SERVER)).ok());
         let etcd_credentials =
-            host.as_ref().and_then(|host| find_credentials(&host.connect(), &files));
+            host.as_ref().and_then(|host| find_credentials(&host.connect_options(), &files));
 
         let other_host = host.as_ref().filter(|host| !is_this_host(host));
         if let Some(other_host) = other_host {
@@ -112,7 +112,7 @@ impl SavedFiles {
     /// Returns the CA files, service account keys and server tokens on this host that differ from
     /// the saved ones. A difference shows that this host was set up as a new cluster.
     #[must_use]
-    pub fn other_authorities(&self) -> Vec<PathBuf> {
+    pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
         let differs = |file: &&HostFile| {
             let is_token = is_server_token(&file.path);
             if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
@@ -245,7 +245,7 @@ mod tests {
         let cases = [("first", false), ("K10bb::server:first", false), ("K10aa::server:new", true)];
         for (token, differs) in cases {
             fs::write(&path, token).unwrap();
-            assert_eq!(saved.other_authorities().len(), usize::from(differs), "{token}");
+            assert_eq!(saved.mismatched_ca_files().len(), usize::from(differs), "{token}");
         }
     }
 }

@@ -17,15 +17,16 @@ pub(super) fn build_report(facts: &Facts, situation: Situation) -> RecoverReport
     RecoverReport {
         host: facts.name.clone(),
         situation: situation.code().to_owned(),
-        found: sentences(facts),
+        found: describe_facts(facts),
         members: member_reports(facts),
         ..RecoverReport::default()
     }
 }
 
 /// Describes the members, the local database and the host, with one sentence per finding.
-pub(super) fn sentences(facts: &Facts) -> Vec<String> {
-    let mut findings = vec![format!("etcd on this host {}", describe_member(facts, &facts.own))];
+pub(super) fn describe_facts(facts: &Facts) -> Vec<String> {
+    let mut findings =
+        vec![format!("etcd on this host {}", describe_member(facts, &facts.own_state))];
     for peer in &facts.peers {
         let former_clause =
             if peer.is_former { ", which is outside the current cluster," } else { "" };
@@ -37,11 +38,11 @@ pub(super) fn sentences(facts: &Facts) -> Vec<String> {
     }
 
     let directory = facts.data_dir.display();
-    findings.push(match &facts.data {
+    findings.push(match &facts.database {
         Some(data) => describe_database(facts, data),
         None => format!("{directory} has no database"),
     });
-    if let Some(data) = &facts.data
+    if let Some(data) = &facts.database
         && let (Some(cluster_id), Some((term, index))) = (data.cluster_id, data.raft_position)
     {
         let term = term.0;
@@ -54,7 +55,7 @@ pub(super) fn sentences(facts: &Facts) -> Vec<String> {
     if let Some(journal) = facts.unfinished_journal() {
         let started = journal.began_at.format("%F %T UTC");
         findings.push(format!("A recovery that started at {started} has not finished"));
-    } else if facts.is_only_stopped {
+    } else if facts.is_stopped_with_original_data {
         findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
     }
     if facts.are_backups_of_clone {
@@ -93,10 +94,10 @@ fn describe_member(facts: &Facts, state: &MemberState) -> String {
 fn describe_host(facts: &Facts) -> Vec<String> {
     let health = &facts.health;
     let lists = [
-        ("Expired certificates", &health.expired),
-        ("Missing files that are not in any snapshot", &health.missing),
-        ("Missing files that can be restored from a snapshot", &health.restorable),
-        ("CA files or tokens that differ from the saved ones", &health.other_authorities),
+        ("Expired certificates", &health.expired_certificates),
+        ("Missing files that are not in any snapshot", &health.missing_files),
+        ("Missing files that can be restored from a snapshot", &health.restorable_files),
+        ("CA files or tokens that differ from the saved ones", &health.mismatched_ca_files),
         ("Missing hostPath volumes of static pods", &health.missing_mounts),
         ("Copies of static pod manifests that the kubelet also runs", &health.duplicate_manifests),
     ];
@@ -109,7 +110,7 @@ fn describe_host(facts: &Facts) -> Vec<String> {
         findings
             .push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
     }
-    if health.is_kubelet_stopped && facts.own.serving().is_none() {
+    if health.is_kubelet_stopped && facts.own_state.serving().is_none() {
         findings.push("The kubelet is not running".to_owned());
     }
     if facts.host.is_none() {
@@ -147,7 +148,7 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
 
 /// Describes the databases on this host that `--from` accepts.
 pub(super) fn describe_local_databases(facts: &Facts) -> Vec<String> {
-    let databases = facts.data.iter().chain(&facts.copies);
+    let databases = facts.database.iter().chain(&facts.database_copies);
     databases.map(|database| describe_database(facts, database)).collect()
 }
 
@@ -184,8 +185,8 @@ fn member_reports(facts: &Facts) -> Vec<RecoverMember> {
         raft_index: state.status().map(|status| status.raft_index),
     };
 
-    let mut own = describe(&facts.name, &facts.own);
-    if let Some(data) = facts.data.as_ref().filter(|_| facts.own.status().is_none()) {
+    let mut own = describe(&facts.name, &facts.own_state);
+    if let Some(data) = facts.database.as_ref().filter(|_| facts.own_state.status().is_none()) {
         own.cluster_id = data.cluster_id;
         own.revision = data.intact_revision();
         (own.raft_term, own.raft_index) = data.raft_position.unzip();

@@ -12,23 +12,23 @@ use super::local::list_entries;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 
 /// The free space in bytes below which a disk is considered full.
-pub const FULL: u64 = 64 << 20;
+pub const MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// The problems found on this host. The default value describes a healthy host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HostHealth {
     /// The expired certificates of etcd and the API server.
-    pub(super) expired: Vec<PathBuf>,
+    pub(super) expired_certificates: Vec<PathBuf>,
     /// The files that the static pod manifests refer to, but that are neither on the host nor in a
     /// snapshot.
-    pub(super) missing: Vec<PathBuf>,
+    pub(super) missing_files: Vec<PathBuf>,
     /// The missing files that can be restored from a snapshot.
-    pub(super) restorable: Vec<PathBuf>,
+    pub(super) restorable_files: Vec<PathBuf>,
     /// `true` if the control plane needs any of the restorable files. Other files may have been
     /// removed on purpose.
-    pub(super) needs_restorable: bool,
+    pub(super) needs_restorable_files: bool,
     /// The CA files and server tokens that differ from the saved ones.
-    pub(super) other_authorities: Vec<PathBuf>,
+    pub(super) mismatched_ca_files: Vec<PathBuf>,
     /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
     pub(super) missing_mounts: Vec<PathBuf>,
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
@@ -47,53 +47,55 @@ impl HostHealth {
         saved: Option<&SavedFiles>,
         now: DateTime<Utc>,
     ) -> Self {
-        let recovery = Recovery::at(manifests);
+        let recovery = Recovery::new(manifests);
         let files = saved.iter().flat_map(|saved| &saved.files);
         let restorable: Vec<_> = files.filter(|file| recovery.lacks(file)).collect();
 
         let mut health = Self {
-            restorable: restorable.iter().map(|file| file.path.clone()).collect(),
-            needs_restorable: !restorable.is_empty(),
-            other_authorities: saved.map(SavedFiles::other_authorities).unwrap_or_default(),
+            restorable_files: restorable.iter().map(|file| file.path.clone()).collect(),
+            needs_restorable_files: !restorable.is_empty(),
+            mismatched_ca_files: saved.map(SavedFiles::mismatched_ca_files).unwrap_or_default(),
             free_bytes: free_bytes(data_dir),
             ..Self::default()
         };
 
         let Some(host) = host else { return health };
-        health.add_host(host, now);
-        health.missing.retain(|path| saved.is_none_or(|saved| saved.content(path).is_none()));
+        health.check_kubeadm_host(host, now);
+        health.missing_files.retain(|path| saved.is_none_or(|saved| saved.content(path).is_none()));
 
         let is_needed = |path: &PathBuf| {
             let is_kubelet_file = path.ends_with("kubelet.conf") || path.ends_with("config.yaml");
             path.starts_with(manifests) || is_kubelet_file
         };
-        let is_named_by_flag = host.missing_files().len() > health.missing.len();
-        health.needs_restorable = is_named_by_flag || health.restorable.iter().any(is_needed);
+        let is_named_by_flag = host.missing_files().len() > health.missing_files.len();
+        health.needs_restorable_files =
+            is_named_by_flag || health.restorable_files.iter().any(is_needed);
 
         let pods = read_static_pods(manifests);
         health.duplicate_manifests = find_duplicate_manifests(host, &pods);
 
         let saved_pods = restorable.into_iter().filter(|file| file.path.starts_with(manifests));
         let current_pods = pods.into_iter().map(|(_, pod)| pod);
-        health.missing_mounts =
-            health.find_missing_mounts(current_pods.chain(saved_pods.filter_map(StaticPod::saved)));
+        health.missing_mounts = health.find_missing_mounts(
+            current_pods.chain(saved_pods.filter_map(StaticPod::from_host_file)),
+        );
         health
     }
 
     /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
-    pub(super) fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
+    pub(super) fn check_kubeadm_host(&mut self, host: &Host, now: DateTime<Utc>) {
         let is_expired = |path: &PathBuf| {
             certificate_expires(path).is_ok_and(|expires_at| expires_at < now.timestamp())
         };
-        self.expired = host.certificates().into_iter().filter(is_expired).collect();
+        self.expired_certificates = host.certificates().into_iter().filter(is_expired).collect();
 
-        self.missing = host.missing_files();
-        self.missing.retain(|path| !self.restorable.contains(path));
+        self.missing_files = host.missing_files();
+        self.missing_files.retain(|path| !self.restorable_files.contains(path));
         self.is_kubelet_stopped = !ProcessFilter::in_host_network("kubelet").is_running();
     }
 
     pub(super) fn is_disk_full(&self) -> bool {
-        self.free_bytes.is_some_and(|free| free < FULL)
+        self.free_bytes.is_some_and(|free| free < MIN_FREE_BYTES)
     }
 
     /// Returns the required `hostPath` volumes of `pods` that neither exist nor can be restored.
@@ -101,7 +103,7 @@ impl HostHealth {
         let mut missing = Vec::new();
         for pod in pods {
             missing.extend(pod.required_host_paths().filter(|path| {
-                !path.exists() && !self.restorable.iter().any(|file| file.starts_with(path))
+                !path.exists() && !self.restorable_files.iter().any(|file| file.starts_with(path))
             }));
         }
 

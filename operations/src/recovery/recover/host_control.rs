@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::error::RecoverError;
-use super::journal::{Done, Journal};
+use super::journal::{Journal, RecoveryPhase};
 use super::wait::{OnEvent, POD_TIMEOUT, Wait};
 use crate::Error;
 use crate::backup::host_files;
@@ -56,7 +56,7 @@ pub struct Recovery {
 impl Recovery {
     /// Creates a handle for the host whose static pod manifests are in `manifests`.
     #[must_use]
-    pub fn at(manifests: &Path) -> Self {
+    pub fn new(manifests: &Path) -> Self {
         let directory = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
         Self { manifests: manifests.to_owned(), directory }
     }
@@ -86,16 +86,16 @@ impl Recovery {
     /// Returns an error if the journal cannot be read.
     pub fn journal(&self) -> Result<Option<Journal>, Error> {
         let path = self.directory.join("journal.json");
-        state::read(&path).map_err(file_error(&path))
+        state::read_json(&path).map_err(file_error(&path))
     }
 
     /// Writes the journal, replacing the previous one.
     ///
     /// # Errors
     /// Returns an error if the journal cannot be written.
-    pub fn note(&self, journal: &Journal) -> Result<(), Error> {
+    pub fn write_journal(&self, journal: &Journal) -> Result<(), Error> {
         let path = self.directory.join("journal.json");
-        state::write(&path, journal).map_err(file_error(&path))
+        state::write_json(&path, journal).map_err(file_error(&path))
     }
 
     /// Acquires the lock that excludes other recoveries on this host. The lock is held until the
@@ -147,7 +147,7 @@ impl Recovery {
     ///
     /// # Errors
     /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if a file cannot be written.
-    pub fn put_back(&self, files: &[HostFile]) -> Result<usize, Error> {
+    pub fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
         let mut missing: Vec<_> = files.iter().filter(|file| self.lacks(file)).collect();
         // Write the manifests last, so that the pods start with their keys in place.
         missing.sort_by_key(|file| file.path.starts_with(&self.manifests));
@@ -236,7 +236,7 @@ impl Recovery {
 
     /// Installs a manifest that starts etcd as a member of `initial_cluster`. Leaves the active
     /// manifest unchanged if it already has these settings.
-    pub(super) fn place_etcd(&self, initial_cluster: &str) -> Result<(), Error> {
+    pub(super) fn install_etcd_manifest(&self, initial_cluster: &str) -> Result<(), Error> {
         let active = self.manifests.join(ETCD);
         let parked = self.directory.join(ETCD);
         let source = if active.exists() { &active } else { &parked };
@@ -260,19 +260,19 @@ impl Recovery {
     }
 
     /// Starts the API server by moving its parked manifest back.
-    pub(super) fn place_api_server(&self) -> Result<(), Error> {
+    pub(super) fn install_api_server_manifest(&self) -> Result<(), Error> {
         move_if_present(&self.directory.join(API_SERVER), &self.manifests.join(API_SERVER))
     }
 
     /// Starts etcd and the API server by moving their manifests back unchanged. If the current
     /// recovery has not replaced any data, marks its journal as finished.
-    pub(super) fn unpark(&self) -> Result<(), Error> {
-        self.place_api_server()?;
+    pub(super) fn unpark_manifests(&self) -> Result<(), Error> {
+        self.install_api_server_manifest()?;
         move_if_present(&self.directory.join(ETCD), &self.manifests.join(ETCD))?;
 
         match self.journal()? {
-            Some(journal) if journal.done == Done::Decided => {
-                self.note(&Journal { done: Done::Started, ..journal })
+            Some(journal) if journal.done == RecoveryPhase::Decided => {
+                self.write_journal(&Journal { done: RecoveryPhase::Started, ..journal })
             }
             _ => Ok(()),
         }
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn installing_parked_etcd_manifest_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
-        let recovery = Recovery::at(&root.path().join("manifests"));
+        let recovery = Recovery::new(&root.path().join("manifests"));
         assert!(recovery.host().unwrap().is_none());
         for directory in [&recovery.manifests, &recovery.directory] {
             fs::create_dir(directory).unwrap();
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(recovery.host().unwrap().unwrap().name, "a");
 
         for cluster in ["a=x", "a=x", "a=x,b=y"] {
-            recovery.place_etcd(cluster).unwrap();
+            recovery.install_etcd_manifest(cluster).unwrap();
             assert!(!recovery.is_stopped());
 
             let pod = recovery.host().unwrap().unwrap().etcd;

@@ -6,7 +6,7 @@ use etcdr_schemas::report::RecoverInstruction;
 
 use super::advice::host_instruction;
 use super::facts::Facts;
-use super::journal::{Done, Origin};
+use super::journal::{Origin, RecoveryPhase};
 use super::local::{LocalDatabase, WalReplay};
 use super::members::{MemberState, Peer};
 use super::plan::{
@@ -106,7 +106,8 @@ fn manual_restore_instructions(
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
     let is_uncorrupted = |database: &LocalDatabase| database.corruption.is_none();
-    let is_intact = facts.requested.as_ref().or(facts.data.as_ref()).is_some_and(is_uncorrupted);
+    let is_intact =
+        facts.requested_database.as_ref().or(facts.database.as_ref()).is_some_and(is_uncorrupted);
     let verify = Subcommand::Verify.command();
     let restore = Subcommand::Restore.command();
 
@@ -123,7 +124,7 @@ fn manual_restore_instructions(
             restore.args(["--file"]).value(directory.display()),
         ),
     };
-    let has_lost_files = !facts.health.restorable.is_empty();
+    let has_lost_files = !facts.health.restorable_files.is_empty();
 
     let restore = ManualRestore {
         host: &facts.name,
@@ -167,7 +168,7 @@ pub(super) fn for_source_choice(
         }
     };
 
-    let local = facts.data.iter().filter(|_| facts.restorable_revision().is_some());
+    let local = facts.database.iter().filter(|_| facts.restorable_revision().is_some());
     let backups = facts.backups.offered_points().into_iter();
     let actions = local
         .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
@@ -205,7 +206,7 @@ pub(super) fn dry_run_steps(facts: &Facts, task: &Task) -> Vec<String> {
         ]
     };
 
-    let files = facts.health.restorable.iter();
+    let files = facts.health.restorable_files.iter();
     let mut steps: Vec<_> = files.map(|file| format!("Restore {}", file.display())).collect();
     steps.extend(match task {
         Task::RestoreFiles => return steps,
@@ -231,14 +232,15 @@ pub(super) fn dry_run_steps(facts: &Facts, task: &Task) -> Vec<String> {
             restore_steps(&sources.first().map(RestoreSource::name).unwrap_or_default())
         }
         Task::Join(url, _) => join_steps(url),
-        Task::Continue(journal) if journal.done == Done::Confirmed => Vec::new(),
+        Task::Continue(journal) if journal.done == RecoveryPhase::Confirmed => Vec::new(),
         Task::Continue(journal) => {
             let mut all_steps = match &journal.origin {
                 Origin::Moment(name) => restore_steps(name),
                 Origin::Database { path, .. } => restore_steps(&path.to_string_lossy()),
                 Origin::Cluster(url) => join_steps(url),
             };
-            let completed = if journal.done == Done::Restored { all_steps.len() - 1 } else { 0 };
+            let completed =
+                if journal.done == RecoveryPhase::Restored { all_steps.len() - 1 } else { 0 };
             all_steps.split_off(completed)
         }
     });

@@ -12,12 +12,12 @@ use etcdr_schemas::{ClusterId, Revision};
 use super::error::RecoverError;
 use super::host_control::{Recovery, file_error};
 use super::members::{self, MemberState, MemberStatus};
-use super::target::{Expectation, Rejection};
+use super::target::{ExpectedCluster, Rejection};
 use super::wait::{OnEvent, POD_TIMEOUT, Wait};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::member::aside::move_aside;
-use crate::recovery::member::join::{Obstacle, Others, Returning, Step};
+use crate::recovery::member::join::{Obstacle, OtherMembers, RejoiningMember, Step};
 
 /// The maximum time that `--wait` waits for the restored cluster to appear.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
@@ -42,10 +42,10 @@ pub(super) async fn check_join(
     host: &Host,
     connect: &ConnectOptions,
     url: &str,
-    expectation: &Expectation,
+    expectation: &ExpectedCluster,
     on_event: OnEvent<'_>,
 ) -> Result<(), Error> {
-    let connect = connect.at(url);
+    let connect = connect.with_endpoint(url);
     connect.check()?;
     if host.client_url() == url {
         return Err(cannot_join(url, "that URL belongs to this host's own member"));
@@ -75,7 +75,7 @@ pub(super) async fn check_join(
 /// cluster. With `--wait`, waits for that cluster to appear.
 pub(super) async fn identify_cluster(
     connect: &ConnectOptions,
-    expectation: &Expectation,
+    expectation: &ExpectedCluster,
     on_event: OnEvent<'_>,
 ) -> Result<MemberStatus, Error> {
     let url = &connect.endpoint;
@@ -120,13 +120,15 @@ async fn query_membership(
     connect: &ConnectOptions,
     host: &Host,
     cluster_id: Option<ClusterId>,
-) -> Result<(Others, Returning), Obstacle> {
-    let others = Others::ask(connect, std::slice::from_ref(&connect.endpoint), None).await?;
+) -> Result<(OtherMembers, RejoiningMember), Obstacle> {
+    let others =
+        OtherMembers::query(connect, std::slice::from_ref(&connect.endpoint), None).await?;
 
     let mut peer_urls: Vec<_> = host.peer_urls.split(',').map(str::to_owned).collect();
     peer_urls.sort();
 
-    let mut own_member = Returning { name: host.name.clone(), peer_urls, lost: None, cluster_id };
+    let mut own_member =
+        RejoiningMember { name: host.name.clone(), peer_urls, lost: None, cluster_id };
     let previous = others
         .member_with_peer_urls(&own_member)
         .filter(|member| !member.learner || !member.name.is_empty());
@@ -150,7 +152,7 @@ async fn wait_or_fail(
         _ => (timeout, format!("the cluster to accept this member: {obstacle}")),
     };
 
-    if obstacle.passes() && wait.sleep_before_retry(timeout, &waiting_for).await {
+    if obstacle.is_transient() && wait.sleep_before_retry(timeout, &waiting_for).await {
         return Ok(());
     }
     Err(cannot_join(url, obstacle.to_string()))
@@ -175,7 +177,7 @@ enum JoinProgress {
 impl Join<'_> {
     /// Returns the options for connecting to the cluster to join.
     fn connect(&self) -> ConnectOptions {
-        self.host.connect().at(self.url)
+        self.host.connect_options().with_endpoint(self.url)
     }
 
     /// Removes this host's old member from the cluster, and moves its data aside. etcd on this host
@@ -252,7 +254,7 @@ impl Join<'_> {
             others.member_with_peer_urls(&own_member).filter(|_| own_member.lost.is_some())
         {
             if self.recovery.is_stopped() {
-                self.recovery.unpark()?;
+                self.recovery.unpark_manifests()?;
             }
             if !member.learner {
                 return Ok(Ok(JoinProgress::Voting));
@@ -265,7 +267,7 @@ impl Join<'_> {
 
         Ok(match others.next(&own_member) {
             Ok(Step::Start { initial_cluster, .. }) => {
-                self.recovery.place_etcd(&initial_cluster)?;
+                self.recovery.install_etcd_manifest(&initial_cluster)?;
                 Ok(self.learner_progress().await)
             }
             Ok(step) => {

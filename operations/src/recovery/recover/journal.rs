@@ -35,7 +35,7 @@ pub struct Journal {
     #[serde(default)]
     pub stopped: Vec<String>,
     /// The last completed phase.
-    pub done: Done,
+    pub done: RecoveryPhase,
     /// The path of the replaced database, or `None` until it has been moved aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<PathBuf>,
@@ -80,7 +80,7 @@ pub enum Origin {
 /// The last completed phase of a recovery. The work of each phase is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Done {
+pub enum RecoveryPhase {
     /// The source has been chosen.
     Decided,
     /// The data directory has been replaced.
@@ -108,7 +108,7 @@ impl Journal {
             inode: inode(&host.data_dir.join(DATABASE)),
             token,
             stopped: Vec::new(),
-            done: Done::Decided,
+            done: RecoveryPhase::Decided,
             before: None,
             replay: None,
             repository: None,
@@ -122,19 +122,19 @@ impl Journal {
     /// Returns `true` if the recovery has phases left to run.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
-        self.done != Done::Started
+        self.done != RecoveryPhase::Started
     }
 
     /// Returns `true` if the data directory still contains its original database.
     #[must_use]
     pub fn is_untouched(&self, host: &Host) -> bool {
-        self.done == Done::Decided && self.inode == inode(&host.data_dir.join(DATABASE))
+        self.done == RecoveryPhase::Decided && self.inode == inode(&host.data_dir.join(DATABASE))
     }
 
     /// Returns the path of the database that this recovery has moved aside, if any.
     #[must_use]
     pub fn moved_aside(&self, host: &Host) -> Option<PathBuf> {
-        if self.done > Done::Decided || self.is_untouched(host) {
+        if self.done > RecoveryPhase::Decided || self.is_untouched(host) {
             return self.before.clone();
         }
 
@@ -160,6 +160,6 @@ fn inode(path: &Path) -> Option<u64> {
 #[must_use]
 pub fn receipt(host: &Host, journal: &Journal) -> Option<RestoreReceipt> {
     let [path, _] = receipt_paths(&host.data_dir);
-    let receipt: Report<RestoreReceipt> = state::read(&path).ok()??;
+    let receipt: Report<RestoreReceipt> = state::read_json(&path).ok()??;
     (receipt.body.plan.cluster_token == journal.token).then_some(receipt.body)
 }

@@ -8,11 +8,11 @@ use etcdr_restore_engine::check::structure;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::old_member;
-use etcdr_restore_engine::stream::Source;
+use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_restore_engine::wal::{self, survey::Survey};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::{SalvageBase, Severity};
-use etcdr_schemas::{ClusterId, Hidden, MemberId, RaftIndex, Revision, SnapshotId, Term};
+use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, SnapshotId, Term};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -103,7 +103,7 @@ impl LocalDatabase {
     }
 
     /// Copies the members and the CORRUPT alarm from an inspected database or a replay result.
-    pub(super) fn load_members_and_alarms(&mut self, source: &Source) {
+    pub(super) fn load_members_and_alarms(&mut self, source: &RestoreSource) {
         let members = source.members.iter().cloned().map(|member| Member {
             id: MemberId(0),
             name: member.name,
@@ -152,7 +152,9 @@ impl LocalDatabase {
     /// Reads the cluster ID and the last Raft term and index from the WAL.
     pub(super) async fn read_wal(&mut self) {
         let Some(wal_dir) = self.wal_dir.clone() else { return };
-        if let Ok(Some(position)) = spawn_blocking(move || Survey::of(&wal_dir).position()).await {
+        if let Ok(Some(position)) =
+            spawn_blocking(move || Survey::from_dir(&wal_dir).position()).await
+        {
             self.cluster_id = Some(position.cluster_id);
             self.raft_position = Some((position.last_term, position.last_index));
         }
@@ -197,13 +199,13 @@ impl LocalDatabase {
     }
 }
 
-fn inspect(database: &Path) -> etcdr_restore_engine::Result<Source> {
-    Source::inspect(String::new(), LocalFile::open(database)?, None, true)
+fn inspect(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {
+    RestoreSource::inspect(String::new(), LocalFile::open(database)?, None, true)
 }
 
 /// Checks the structure of a database, and describes the first corruption or read error.
 fn first_corruption(database: &Path) -> Option<String> {
-    match LocalFile::open(database).and_then(|file| structure(file, &Hidden)) {
+    match LocalFile::open(database).and_then(|file| structure(file, &NoProgress)) {
         Ok(checked) => {
             let mut findings = checked.findings.into_iter();
             findings

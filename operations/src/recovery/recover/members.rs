@@ -138,7 +138,7 @@ pub(super) fn merge(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
 pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
     let query_peer = async |member: Member| {
         let state = match member.client_urls.first() {
-            Some(url) => query(&connect.at(url)).await,
+            Some(url) => query(&connect.with_endpoint(url)).await,
             None => MemberState::Unreachable,
         };
         Peer { member, state, is_former: false }
@@ -222,7 +222,7 @@ async fn cluster_uid(client: &Client) -> Option<String> {
 
 /// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.
 pub(super) fn object_uid(value: &[u8]) -> Option<String> {
-    Some(Metadata::of(value).uid).filter(|uid| !uid.is_empty())
+    Some(Metadata::parse(value).uid).filter(|uid| !uid.is_empty())
 }
 
 /// Parses an alarm such as `memberID:7 alarm:CORRUPT` from the errors in a member's status. Unlike
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(query(&plain).await.code(), "not_ready");
 
         // Nothing listens on port 1.
-        assert_eq!(query(&connect.at("https://127.0.0.1:1")).await.code(), "refused");
+        assert_eq!(query(&connect.with_endpoint("https://127.0.0.1:1")).await.code(), "refused");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use etcdr_schemas::report::RecoverSource;
 use super::diagnosis::{Situation, diagnose};
 use super::error::RecoverError;
 use super::facts::Facts;
-use super::journal::{Done, Journal, Origin};
+use super::journal::{Journal, Origin, RecoveryPhase};
 use super::local::{LocalDatabase, WalReplay, WalState};
 use super::members::Peer;
 use super::request::{Action, JoinOptions, Mode, Request};
@@ -114,7 +114,7 @@ impl RestoreSource {
 
     /// Returns `true` if this source is the database in this host's data directory.
     pub(super) fn is_data_dir(&self, facts: &Facts) -> bool {
-        let own_path = facts.data.as_ref().map(|data| &data.path);
+        let own_path = facts.database.as_ref().map(|data| &data.path);
         matches!(&self.data, SourceData::Database { file, .. } if Some(file) == own_path)
     }
 
@@ -174,7 +174,7 @@ fn choose_task(request: &Request, facts: &Facts) -> Result<Task, Error> {
         return Ok(Task::Continue(Box::new(journal)));
     }
 
-    let requested = facts.requested.as_ref();
+    let requested = facts.requested_database.as_ref();
     let restore_requested = |database: &LocalDatabase| match database.restorable_revision() {
         Some(revision) => {
             Ok(Task::Restore(vec![RestoreSource::from_database(database, Some(revision))]))
@@ -191,7 +191,7 @@ fn choose_task(request: &Request, facts: &Facts) -> Result<Task, Error> {
         Action::RestoreDirectory(directory) => {
             restore_requested(requested.ok_or(RecoverError::NoDatabase(directory.clone()))?)
         }
-        Action::Undo if facts.is_only_stopped => Ok(Task::Start),
+        Action::Undo if facts.is_stopped_with_original_data => Ok(Task::Start),
         Action::Undo => restore_requested(requested.ok_or(Error::NothingToUndo)?),
         Action::Join(url, options) => {
             let seed_revision = options.seed_revision.filter(|_| !request.force);
@@ -215,9 +215,9 @@ fn journal_to_continue(request: &Request, facts: &Facts) -> Option<Journal> {
     let is_requested = request.action == Action::Recover || key.is_some() && key == journal.request;
 
     // If the restored data has been lost again, there is nothing to start etcd on.
-    let awaits_data = journal.done == Done::Decided
-        || journal.done == Done::Restored && matches!(journal.origin, Origin::Cluster(_));
-    let has_data = facts.data.as_ref().is_some_and(|data| data.intact_revision().is_some());
+    let awaits_data = journal.done == RecoveryPhase::Decided
+        || journal.done == RecoveryPhase::Restored && matches!(journal.origin, Origin::Cluster(_));
+    let has_data = facts.database.as_ref().is_some_and(|data| data.intact_revision().is_some());
 
     let join = if let Action::Join(_, options) = request.action { options } else { journal.join };
     (is_requested && (awaits_data || has_data)).then(|| Journal { join, ..journal.clone() })
@@ -231,7 +231,7 @@ fn ranked_sources(facts: &Facts) -> Vec<RestoreSource> {
         Some(RestoreSource { data, revision: point.revision })
     });
     let local = facts
-        .data
+        .database
         .as_ref()
         .filter(|database| !facts.serves_wrong_data() && !database.needs_empty_base())
         .zip(facts.restorable_revision())
@@ -245,7 +245,7 @@ fn ranked_sources(facts: &Facts) -> Vec<RestoreSource> {
 
 /// Returns the reason why `best` must not be restored automatically, or `None` if it may be.
 fn choice_reason(facts: &Facts, best: Option<&RestoreSource>) -> Option<ChoiceReason> {
-    let database = facts.data.as_ref();
+    let database = facts.database.as_ref();
     let has_more_on_empty_base = database.is_some_and(LocalDatabase::needs_empty_base)
         && facts.restorable_revision() > best.and_then(|source| source.revision);
     let has_source = best.is_some();
@@ -289,7 +289,7 @@ pub(super) fn join_options(
 pub(super) fn needs_declaration(request: &Request, facts: &Facts, peer: &Peer) -> bool {
     !peer.is_former
         && !request.declares_stopped(&peer.member.name)
-        && !facts.declared.contains(&peer.member.id)
+        && !facts.declared_stopped.contains(&peer.member.id)
 }
 
 /// Returns an error if starting etcd on this host could create a second live cluster.
@@ -302,7 +302,7 @@ pub(super) fn check_peers(request: &Request, facts: &Facts, task: &Task) -> Resu
         // Once the restored etcd has been started, responding members may have joined it.
         Task::Continue(journal)
             if !matches!(journal.origin, Origin::Cluster(_))
-                && (journal.done == Done::Decided || facts.is_parked) =>
+                && (journal.done == RecoveryPhase::Decided || facts.is_parked) =>
         {
             &journal.stopped
         }
@@ -329,7 +329,8 @@ pub(super) fn check_peers(request: &Request, facts: &Facts, task: &Task) -> Resu
 /// Returns an error if the task would start etcd on old data while a peer runs a restored cluster.
 fn check_not_replaced(facts: &Facts, task: &Task) -> Result<(), Error> {
     // Restoring host files starts etcd only if the static pod manifests are among the files.
-    let starts_etcd = *task == Task::Start || facts.health.needs_restorable || facts.is_parked;
+    let starts_etcd =
+        *task == Task::Start || facts.health.needs_restorable_files || facts.is_parked;
     let replacement = facts.peers.iter().find(|peer| {
         peer.state.status().is_some_and(|status| {
             facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)

@@ -8,19 +8,19 @@ use super::context::Context;
 use super::encryption;
 use super::error::RecoverError;
 use super::facts::Facts;
-use super::health::FULL;
+use super::health::MIN_FREE_BYTES;
 use super::host_control::edit_for_cluster;
 use super::join::check_join;
 use super::plan::{RestoreSource, SourceData, Task};
 use super::probe::connect_options;
 use super::replay;
 use super::request::{Action, Request};
-use super::target::Expectation;
+use super::target::ExpectedCluster;
 use super::wait::Wait;
 use crate::Error;
 use crate::archive::{BuiltMoment, MomentName};
 use crate::kubernetes::kubeadm::Host;
-use crate::recovery::restore::{Fallback, Opened};
+use crate::recovery::restore::{Fallback, OpenedSource};
 use crate::snapshots::resolve::{self, BuildOptions, Reference};
 
 /// The maximum number of corrupt sources to skip before giving up.
@@ -57,7 +57,7 @@ pub(super) async fn preflight(
         Task::Join(url, options) => {
             check_host(facts, host)?;
             let (connect, _credentials) = connect_options(context, facts)?;
-            let expectation = Expectation::new(facts, *options, request.force);
+            let expectation = ExpectedCluster::new(facts, *options, request.force);
             check_join(host, &connect, url, &expectation, context.on_event).await?;
         }
         _ => {}
@@ -68,16 +68,16 @@ pub(super) async fn preflight(
 /// Checks that no host files are missing, that etcd's manifest can be edited, and that the disk is
 /// not full.
 fn check_host(facts: &Facts, host: &Host) -> Result<(), Error> {
-    if let Some(file) = facts.health.missing.first() {
+    if let Some(file) = facts.health.missing_files.first() {
         return Err(Error::MissingFile(file.clone()));
     }
-    edit_for_cluster(&host.etcd, &host.alone())?;
+    edit_for_cluster(&host.etcd, &host.single_member_initial_cluster())?;
     check_space(facts, 0)
 }
 
 /// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.
 fn check_space(facts: &Facts, database_bytes: u64) -> Result<(), Error> {
-    let needed = database_bytes.saturating_add(FULL);
+    let needed = database_bytes.saturating_add(MIN_FREE_BYTES);
     match facts.health.free_bytes {
         Some(free) if free < needed => Err(Error::NoRoom { needed, free }),
         _ => Ok(()),
@@ -146,7 +146,7 @@ async fn verify_source(
     let reference = match &source.data {
         SourceData::Backup(name) => Reference::Name(name.clone()),
         SourceData::Database { file, .. } => {
-            let replayed_file = replayed.as_ref().and_then(Opened::written_file);
+            let replayed_file = replayed.as_ref().and_then(OpenedSource::written_file);
             Reference::Path(replayed_file.unwrap_or(file).to_owned())
         }
     };
@@ -193,9 +193,9 @@ async fn replay_wal(
     context: &Context<'_>,
     facts: &Facts,
     source: &RestoreSource,
-) -> Result<Option<Opened>, Error> {
+) -> Result<Option<OpenedSource>, Error> {
     let SourceData::Database { replay: Some(replay), .. } = &source.data else { return Ok(None) };
-    let database = facts.requested.as_ref().or(facts.data.as_ref());
+    let database = facts.requested_database.as_ref().or(facts.database.as_ref());
     if database.is_none_or(|database| database.replayed().is_none()) {
         return Ok(None);
     }

@@ -49,7 +49,7 @@ pub(super) async fn probe(
     let mut facts = read_host(request, context, recovery, host, backups)?;
 
     // Without a backup or a readable database, only the WAL shows that there are other members.
-    if let Some(data) = facts.data.as_mut().filter(|data| data.members.is_empty())
+    if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
         && facts.backups.snapshot.is_none()
     {
         wait.run_attempt("the replay of the WAL", replay::examine(context, data)).await;
@@ -65,7 +65,7 @@ pub(super) async fn probe(
     drop_peers_of_clone(&mut facts);
 
     if facts.current_peers().any(|peer| !peer.state.is_running()) {
-        facts.declared = read_declarations(context, &facts).await;
+        facts.declared_stopped = read_declarations(context, &facts).await;
     }
     if let Some(last_change) = last_change_to_watch(request, context, &facts) {
         facts.is_archive_advancing = watch_archive(context, last_change).await;
@@ -118,12 +118,13 @@ fn read_host(
     };
 
     Ok(Facts {
-        is_only_stopped: is_untouched && data.as_ref().is_some_and(|data| data.revision.is_some()),
+        is_stopped_with_original_data: is_untouched
+            && data.as_ref().is_some_and(|data| data.revision.is_some()),
         is_parked: recovery.is_stopped(),
-        requested,
+        requested_database: requested,
         host,
         health,
-        data,
+        database: data,
         backups,
         journal,
         ..Facts::new(name, data_dir)
@@ -139,7 +140,7 @@ pub(super) fn connect_options(
     facts: &Facts,
 ) -> Result<(ConnectOptions, Vec<OutFile>), Error> {
     let mut connect = match &facts.host {
-        Some(host) => host.connect(),
+        Some(host) => host.connect_options(),
         None => context.settings.own_member()?,
     };
 
@@ -153,7 +154,7 @@ pub(super) fn connect_options(
         let mut handle = (context.new_file)(None)?;
         handle.write_all(file_bytes(file).unwrap_or_default())?;
         handle.flush()?;
-        *path = Some(handle.now_at());
+        *path = Some(handle.current_path());
         handles.push(handle);
     }
     Ok((connect, handles))
@@ -170,7 +171,7 @@ async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &m
 
     let snapshot = facts.backups.snapshot.as_ref();
     let in_snapshot = snapshot.map(|snapshot| snapshot.members.clone()).unwrap_or_default();
-    let on_disk = facts.data.as_ref().map(|data| data.members.clone()).unwrap_or_default();
+    let on_disk = facts.database.as_ref().map(|data| data.members.clone()).unwrap_or_default();
     let mut listed = members::merge(in_snapshot.into_iter().chain(on_disk));
     if listed.is_empty() {
         listed = facts.host.as_ref().map(Host::members).unwrap_or_default();
@@ -205,10 +206,10 @@ async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &m
 
     facts.declarations = Declarations {
         cluster_id: snapshot.and_then(|snapshot| snapshot.cluster_id).or(own_ids.map(|ids| ids.0)),
-        own: listed.iter().find(|member| is_own(member)).cloned(),
-        others: peers.iter().map(|peer| peer.member.clone()).collect(),
+        own_member: listed.iter().find(|member| is_own(member)).cloned(),
+        other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
-    (facts.own, facts.peers) = (own_state, peers);
+    (facts.own_state, facts.peers) = (own_state, peers);
 
     // The member list of a serving cluster is authoritative.
     let peer_status = facts.serving_peer().map(|(_, status)| status);
@@ -241,8 +242,8 @@ async fn check_local_databases(
         Action::RestoreFiles | Action::Stop | Action::ReclaimSpace => return,
     };
 
-    let is_serving = facts.own.serving().is_some();
-    if let Some(data) = facts.data.as_mut().filter(|_| may_restore || !is_serving) {
+    let is_serving = facts.own_state.serving().is_some();
+    if let Some(data) = facts.database.as_mut().filter(|_| may_restore || !is_serving) {
         data.check().await;
         data.read_wal().await;
     }
@@ -251,17 +252,18 @@ async fn check_local_databases(
     if !may_restore || !is_restore_explicit && facts.serving_peer().is_some() {
         return;
     }
-    facts.copies = local::find_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+    facts.database_copies = local::find_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
 
     // A member that is running on an intact database has already applied its WAL.
-    let is_running = facts.own.is_running();
-    if let Some(data) = facts.data.as_mut().filter(|data| !is_running || data.corruption.is_some())
+    let is_running = facts.own_state.is_running();
+    if let Some(data) =
+        facts.database.as_mut().filter(|data| !is_running || data.corruption.is_some())
     {
         replay::examine(context, data).await;
     }
 
-    if let Some(requested) = &mut facts.requested {
-        match facts.data.as_ref().filter(|data| data.path == requested.path) {
+    if let Some(requested) = &mut facts.requested_database {
+        match facts.database.as_ref().filter(|data| data.path == requested.path) {
             Some(data) => requested.clone_from(data),
             None => replay::examine(context, requested).await,
         }
@@ -275,8 +277,8 @@ async fn check_local_databases(
 /// does not replace this cluster, so a host that has its own data ignores the clone's members and
 /// revisions.
 fn drop_peers_of_clone(facts: &mut Facts) {
-    let (Some(snapshot), Some(data)) = (&facts.backups.snapshot, &facts.data) else { return };
-    let uid = facts.own.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+    let (Some(snapshot), Some(data)) = (&facts.backups.snapshot, &facts.database) else { return };
+    let uid = facts.own_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
     let in_journal = facts.journal.iter().flat_map(|journal| &journal.peers);
     let own_members: Vec<_> = data.members.iter().chain(in_journal).collect();
     let is_own_member = |member: &Member| own_members.iter().any(|own| is_same_host(own, member));
@@ -316,7 +318,7 @@ fn last_change_to_watch(
     context: &Context<'_>,
     facts: &Facts,
 ) -> Option<LastChange> {
-    let may_serve_elsewhere = facts.own.serving().is_none()
+    let may_serve_elsewhere = facts.own_state.serving().is_none()
         && facts.serving_peer().is_none()
         && facts.peers.iter().any(|peer| peer.state == MemberState::Unreachable);
     let may_restore = !request.force

@@ -12,7 +12,7 @@ use super::context::Context;
 use super::local::{LocalDatabase, ReplaySummary, WalReplay, WalState, cluster_uid};
 use super::wait::Wait;
 use crate::Error;
-use crate::recovery::restore::{Opened, open_with_replay};
+use crate::recovery::restore::{OpenedSource, open_with_replay};
 use crate::recovery::salvage::ReplayOptions;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{BuildOptions, Reference, Source};
@@ -27,7 +27,7 @@ pub(super) async fn build_database(
     context: &Context<'_>,
     replay: &WalReplay,
     near: Option<&Path>,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
     let create_file = move || new_file(near);
@@ -65,7 +65,7 @@ const fn is_locked(error: &Error) -> bool {
 
 /// Returns the warnings from a replay, except the warning that the backups are newer. The
 /// description of the source already covers that case.
-pub(super) fn warnings(opened: &Opened) -> Vec<Notice> {
+pub(super) fn warnings(opened: &OpenedSource) -> Vec<Notice> {
     let is_relevant =
         |notice: &&Notice| notice.is_warning() && !notice.is(NoticeKind::SalvageBackupNewer);
     opened.notices().iter().filter(is_relevant).cloned().collect()
@@ -114,7 +114,7 @@ pub(super) async fn examine(context: &Context<'_>, database: &mut LocalDatabase)
     database.wal = WalState::Replayed(replayed);
 }
 
-fn summarize_replay(opened: &Opened, snapshot: Option<SnapshotId>) -> Option<ReplaySummary> {
+fn summarize_replay(opened: &OpenedSource, snapshot: Option<SnapshotId>) -> Option<ReplaySummary> {
     let salvage = opened.salvage()?;
     Some(ReplaySummary { base: salvage.base, snapshot, revision: salvage.revision })
 }

@@ -56,7 +56,7 @@ pub(super) async fn restore_in_place(
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 
     let history = if point_in_time.is_some() { History::Current } else { History::All };
-    let cluster = InitialCluster::parse(&host.alone())?;
+    let cluster = InitialCluster::parse(&host.single_member_initial_cluster())?;
     let command = "etcdr restore".to_owned();
     let token = journal.token.clone();
     let options = RestoreOptions {

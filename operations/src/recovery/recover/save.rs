@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_node::ConnectOptions;
-use etcdr_schemas::{Hidden, Notice, NoticeKind, Progress};
+use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
 
 use super::context::{AgentFailure, Context};
 use super::wait::Wait;
 use crate::Error;
-use crate::backup::capture::{self, Always, SaveRequest, Saved};
+use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 
@@ -85,8 +85,10 @@ async fn save_directly(
         endpoint.key.clone_from(&connect.key);
     }
 
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
-    let saved = capture::save(&repository, request, &*context.clock, &progress, &Always).await?;
-    Memory::of(&settings).saved(saved.iter().map(|saved| &saved.manifest), (context.clock)());
-    Ok(saved.iter().flat_map(Saved::all_notices).collect())
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+    let saved =
+        capture::save(&repository, request, &*context.clock, &progress, &AlwaysCommit).await?;
+    Memory::from_settings(&settings)
+        .saved(saved.iter().map(|saved| &saved.manifest), (context.clock)());
+    Ok(saved.iter().flat_map(SaveOutcome::all_notices).collect())
 }

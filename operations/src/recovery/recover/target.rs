@@ -21,7 +21,7 @@ pub(super) fn is_restored_above(revision: Revision, seed_revision: Revision) -> 
 
 /// The criteria that a cluster must meet before this host joins it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Expectation {
+pub(super) struct ExpectedCluster {
     pub(super) options: JoinOptions,
     /// `true` to accept a cluster whose data is outdated.
     pub(super) force: bool,
@@ -47,7 +47,7 @@ pub(super) enum Rejection {
     NewerLocalData { local: Revision, seed: Revision },
 }
 
-impl Expectation {
+impl ExpectedCluster {
     pub(super) fn new(facts: &Facts, options: JoinOptions, force: bool) -> Self {
         let urls = facts.host.iter().flat_map(|host| host.peer_urls.split(','));
         Self {

@@ -15,13 +15,13 @@ use super::facts::Facts;
 use super::files::SavedFiles;
 use super::findings::describe_source;
 use super::instructions;
-use super::journal::{Done, Journal, Origin};
+use super::journal::{Journal, Origin, RecoveryPhase};
 use super::local::{LocalDatabase, ReplaySummary, WalState};
 use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
 use super::members::{MemberStatus, Peer};
 use super::plan::{ChoiceReason, Objection, RestoreSource, SourceData, Task, check_peers, plan};
 use super::request::{Action, JoinOptions, Mode, Request};
-use super::target::{Expectation, Rejection};
+use super::target::{ExpectedCluster, Rejection};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
@@ -90,8 +90,8 @@ fn healthy_facts() -> Facts {
 
     let mut facts = Facts::new("cp1".into(), "/d".into());
     facts.host = Some(Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap());
-    facts.data = Some(database("/d", 100));
-    facts.own = Serving(status(100));
+    facts.database = Some(database("/d", 100));
+    facts.own_state = Serving(status(100));
     facts.peers = vec![peer(2), peer(3)];
     facts.backups.cluster_uid = Some("ours".into());
     facts.backups.points = vec![RecoverMoment {
@@ -120,26 +120,26 @@ fn pki_paths(name: &str) -> Vec<PathBuf> {
 
 fn set_alarm(facts: &mut Facts, member: u64, kind: &str) {
     let alarms = vec![Alarm { member_id: MemberId(member), kind: kind.into() }];
-    facts.own = Serving(MemberStatus { alarms, ..status(100) });
+    facts.own_state = Serving(MemberStatus { alarms, ..status(100) });
 }
 
 fn set_wal_replayed(facts: &mut Facts, base: SalvageBase, revision: i64) {
     let replayed = ReplaySummary { base, snapshot: None, revision: Revision(revision) };
-    facts.data.as_mut().unwrap().wal = WalState::Replayed(replayed);
+    facts.database.as_mut().unwrap().wal = WalState::Replayed(replayed);
 }
 
-const DOWN: FactsChange = |f| f.own = Refused;
-const NO_DATA: FactsChange = |f| (f.own, f.data) = (Refused, None);
-const CORRUPT: FactsChange = |f| f.data.as_mut().unwrap().corruption = Some("page 7".into());
+const DOWN: FactsChange = |f| f.own_state = Refused;
+const NO_DATA: FactsChange = |f| (f.own_state, f.database) = (Refused, None);
+const CORRUPT: FactsChange = |f| f.database.as_mut().unwrap().corruption = Some("page 7".into());
 const PEERS_DOWN: FactsChange = |f| f.peers.iter_mut().for_each(|peer| peer.state = Refused);
 const PEERS_LOST: FactsChange = |f| f.peers.iter_mut().for_each(|peer| peer.state = Unreachable);
 const NO_BACKUPS: FactsChange = |f| f.backups = Default::default();
 const EMPTY: FactsChange = |f| {
-    f.own = Serving(empty_cluster_status(1));
-    f.data = Some(LocalDatabase { cluster_uid: Some("new".into()), ..database("/d", 7) });
+    f.own_state = Serving(empty_cluster_status(1));
+    f.database = Some(LocalDatabase { cluster_uid: Some("new".into()), ..database("/d", 7) });
 };
 const LOST_FILES: FactsChange =
-    |f| (f.health.restorable, f.health.needs_restorable) = (pki_paths("ca.crt"), true);
+    |f| (f.health.restorable_files, f.health.needs_restorable_files) = (pki_paths("ca.crt"), true);
 const DELETION: FactsChange = |f| {
     f.backups.deletion = Some(MassDeletion {
         before: Revision(50),
@@ -149,7 +149,7 @@ const DELETION: FactsChange = |f| {
     });
 };
 const ONLY_SHARED_FILES: FactsChange = |f| {
-    (f.host, f.data, f.own) = (None, None, Refused);
+    (f.host, f.database, f.own_state) = (None, None, Refused);
     f.backups.files = Some(SavedFiles {
         snapshot: SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1),
         host: None,
@@ -186,7 +186,7 @@ fn serving_cluster_is_never_restored() {
     let rejoin_cp3 = "cp3: etcdr recover --join https://cp1:2379 --yes";
     let replaced = "cp1: etcdr recover --join https://cp3:2379 --rollback --yes";
     let excludes_cp3: FactsChange = |f| {
-        (f.own, f.data) =
+        (f.own_state, f.database) =
             (Serving(restored_cluster_status(1)), Some(database("/d", RESTORED_REVISION)));
         f.peers.iter_mut().for_each(|peer| peer.is_former = true);
         f.peers[0].state = Unreachable;
@@ -212,7 +212,11 @@ fn serving_cluster_is_never_restored() {
         (&[DOWN, CORRUPT], MemberLost, rejoin),
         (&[EMPTY], MemberLost, rejoin),
         (&[EMPTY, NO_BACKUPS], MemberLost, rejoin),
-        (&[DOWN, |f| f.is_only_stopped = true], Stopped, "cp1: etcdr recover --undo --yes"),
+        (
+            &[DOWN, |f| f.is_stopped_with_original_data = true],
+            Stopped,
+            "cp1: etcdr recover --undo --yes",
+        ),
         // The stale cluster is replaced whether or not it has regained its quorum.
         (&[|f| f.peers[1].state = Serving(restored_cluster_status(3))], Replaced, replaced),
         (
@@ -232,15 +236,16 @@ fn outage_needs_restore_only_without_other_cause() {
     let diagnose_again = "cp1: etcdr recover";
     let files = "cp1: etcdr recover --files --yes";
     let unqueryable: FactsChange = |f| f.peers[0].state = Unqueryable("no certificate".into());
-    let other_cluster: FactsChange =
-        |f| f.own = Serving(MemberStatus { revision: Revision(500), ..empty_cluster_status(1) });
+    let other_cluster: FactsChange = |f| {
+        f.own_state = Serving(MemberStatus { revision: Revision(500), ..empty_cluster_status(1) });
+    };
     let rolled_back: FactsChange =
-        |f| (f.own, f.data) = (Serving(status(40)), Some(database("/d", 40)));
+        |f| (f.own_state, f.database) = (Serving(status(40)), Some(database("/d", 40)));
 
     check_diagnoses(&[
         (&[DOWN, PEERS_DOWN], QuorumLost, ""),
-        (&[|f| f.own = NotReady, PEERS_LOST], QuorumLost, ""),
-        (&[|f| f.own = NoQuorum(status(100)), PEERS_LOST], QuorumLost, ""),
+        (&[|f| f.own_state = NotReady, PEERS_LOST], QuorumLost, ""),
+        (&[|f| f.own_state = NoQuorum(status(100)), PEERS_LOST], QuorumLost, ""),
         (&[NO_DATA, PEERS_DOWN, LOST_FILES], QuorumLost, ""),
         (&[EMPTY, PEERS_DOWN], EmptyCluster, ""),
         (
@@ -282,23 +287,23 @@ fn host_problems_are_fixed_without_restore() {
     let cases: [(FactsChange, _, _); 9] = [
         (LOST_FILES, FilesLost, "cp1: etcdr recover --files --yes"),
         (
-            |f| f.health.expired = pki_paths("a.crt"),
+            |f| f.health.expired_certificates = pki_paths("a.crt"),
             CertificatesExpired,
             "cp1: kubeadm certs renew all",
         ),
         (|f| f.health.free_bytes = Some(100), DiskFull, "cp1: df -h /d"),
         (|f| f.health.is_kubelet_stopped = true, KubeletStopped, "cp1: systemctl restart kubelet"),
         (
-            |f| f.health.missing = pki_paths("a.key"),
+            |f| f.health.missing_files = pki_paths("a.key"),
             FilesMissing,
             "cp1: kubeadm init phase certs all",
         ),
         // New CAs or keys would invalidate every node, token and Secret.
-        (|f| f.health.missing = pki_paths("front-proxy-ca.crt"), FilesMissing, list),
-        (|f| f.health.missing = pki_paths("sa.pub"), FilesMissing, list),
-        (|f| f.health.missing = pki_paths("encryption.yaml"), FilesMissing, list),
+        (|f| f.health.missing_files = pki_paths("front-proxy-ca.crt"), FilesMissing, list),
+        (|f| f.health.missing_files = pki_paths("sa.pub"), FilesMissing, list),
+        (|f| f.health.missing_files = pki_paths("encryption.yaml"), FilesMissing, list),
         (
-            |f| f.health.other_authorities = pki_paths("ca.crt"),
+            |f| f.health.mismatched_ca_files = pki_paths("ca.crt"),
             OtherAuthorities,
             "cp1: mv -T /etc/kubernetes /etc/kubernetes.new && etcdr recover",
         ),
@@ -333,14 +338,14 @@ fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
 #[test]
 fn default_source_is_newest_intact_data_of_this_cluster() {
     let copy: FactsChange =
-        |f| f.copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
-    let locked: FactsChange = |f| f.data.as_mut().unwrap().wal = WalState::Locked;
-    let foreign: FactsChange = |f| f.data.as_mut().unwrap().cluster_uid = Some("other".into());
-    let alarm: FactsChange = |f| f.data.as_mut().unwrap().has_corrupt_alarm = true;
+        |f| f.database_copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
+    let locked: FactsChange = |f| f.database.as_mut().unwrap().wal = WalState::Locked;
+    let foreign: FactsChange = |f| f.database.as_mut().unwrap().cluster_uid = Some("other".into());
+    let alarm: FactsChange = |f| f.database.as_mut().unwrap().has_corrupt_alarm = true;
     let cases: [(&[FactsChange], &[&str], Option<ChoiceReason>); 17] = [
         (&[], &["/d", "now"], None),
         (&[copy], &["/d", "now"], None),
-        (&[|f| f.data = Some(database("/d", 90))], &["now", "/d"], None),
+        (&[|f| f.database = Some(database("/d", 90))], &["now", "/d"], None),
         (&[CORRUPT], &["now"], None),
         (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Snapshot, 95)], &["/d", "now"], None),
         (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::OlderMetaPage, 80)], &["now", "/d"], None),
@@ -421,7 +426,7 @@ fn dry_run_on_healthy_cluster_tests_backups() {
 fn restore_prints_one_command_per_host_with_pinned_source() {
     let join = "etcdr recover --join https://cp1:2379 --wait --seed-revision 100";
     let older = || Action::RestoreBackup("@r50".parse().unwrap());
-    let undo: FactsChange = |f| f.requested = Some(database("/d.old", 60));
+    let undo: FactsChange = |f| f.requested_database = Some(database("/d.old", 60));
     let cases: [(&[FactsChange], _, _, _, _); 5] = [
         (&[DOWN, PEERS_LOST], Action::Recover, None, "--from /d --give-up cp2 --give-up cp3", 0),
         (&[DOWN, PEERS_DOWN], Action::Recover, Some(""), "--from /d --others-stopped", 0),
@@ -476,7 +481,7 @@ fn restore_requires_peers_to_be_down_and_declared_stopped() {
         let partly = Request { give_up: vec!["cp2".into()], ..request(Action::Recover) };
         let result = check(&partly, &facts);
         assert!(matches!(result, Err(Error::OthersUnconfirmed(names)) if names == ["cp3"]));
-        facts.declared = vec![MemberId(3)];
+        facts.declared_stopped = vec![MemberId(3)];
         check(&partly, &facts).unwrap();
     }
 }
@@ -487,13 +492,13 @@ fn same_request_resumes_journal() {
     let join = |options| Action::Join(url(), options);
     let rollback = JoinOptions { rollback: true, ..JoinOptions::default() };
     let cases: [(_, _, &[FactsChange], _); 7] = [
-        (Done::Decided, Action::Recover, &[], true),
-        (Done::Decided, join(rollback), &[], true),
-        (Done::Restored, join(rollback), &[NO_DATA], true),
-        (Done::Confirmed, join(rollback), &[NO_DATA], false),
-        (Done::Decided, Action::Join("https://cp3:2379".into(), rollback), &[], false),
-        (Done::Decided, Action::Stop, &[], false),
-        (Done::Started, Action::Recover, &[], false),
+        (RecoveryPhase::Decided, Action::Recover, &[], true),
+        (RecoveryPhase::Decided, join(rollback), &[], true),
+        (RecoveryPhase::Restored, join(rollback), &[NO_DATA], true),
+        (RecoveryPhase::Confirmed, join(rollback), &[NO_DATA], false),
+        (RecoveryPhase::Decided, Action::Join("https://cp3:2379".into(), rollback), &[], false),
+        (RecoveryPhase::Decided, Action::Stop, &[], false),
+        (RecoveryPhase::Started, Action::Recover, &[], false),
     ];
     for (done, action, changes, is_continued) in cases {
         let mut facts = facts_with(changes);
@@ -517,7 +522,7 @@ fn host_joins_only_expected_cluster() {
     let seed = |revision| JoinOptions { seed_revision: Some(Revision(revision)), ..waiting };
     let foreign = MemberStatus { cluster_uid: Some("other".into()), ..restored_cluster_status(2) };
     let unnamed_empty = MemberStatus { cluster_uid: None, ..empty_cluster_status(2) };
-    let newer: FactsChange = |f| f.data = Some(database("/d", 120));
+    let newer: FactsChange = |f| f.database = Some(database("/d", 120));
 
     let cases: [(&[FactsChange], _, _, &str); 15] = [
         (&[DOWN], plain, status(100), "join"),
@@ -543,7 +548,7 @@ fn host_joins_only_expected_cluster() {
         (&[DOWN, newer, CORRUPT], seed(100), restored_cluster_status(2), "join"),
     ];
     for (index, (changes, options, target, expected)) in cases.into_iter().enumerate() {
-        let expectation = Expectation::new(&facts_with(changes), options, false);
+        let expectation = ExpectedCluster::new(&facts_with(changes), options, false);
         let compacted =
             (target.revision.0 >= RESTORED_REVISION).then_some(Revision(RESTORED_REVISION));
         let verdict = match expectation.check_cluster(&target, compacted) {

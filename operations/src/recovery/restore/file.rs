@@ -6,11 +6,11 @@ use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::SourceBytes;
-use etcdr_restore_engine::stream::Source;
+use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_schemas::{Notice, SnapshotId};
 use tokio::task::spawn_blocking;
 
-use super::{Chunks, Error, Opened};
+use super::{Chunks, Error, OpenedSource};
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::{database_path, wal_notices};
 
@@ -20,7 +20,7 @@ use crate::snapshots::resolve::{database_path, wal_notices};
 ///
 /// # Errors
 /// Fails if the file cannot be read or is not a snapshot, or if etcd is running on the directory.
-pub async fn open_file(path: PathBuf, skip_hash_check: bool) -> Result<Opened, Error> {
+pub async fn open_file(path: PathBuf, skip_hash_check: bool) -> Result<OpenedSource, Error> {
     open_file_with(path, skip_hash_check, Identities::none()).await
 }
 
@@ -33,7 +33,7 @@ pub async fn open_file_with(
     path: PathBuf,
     skip_hash_check: bool,
     identities: Identities,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let database = database_path(path.clone())?;
     let label = database.display().to_string();
     let mut opened = open_with_label(database.clone(), label, skip_hash_check, identities).await?;
@@ -45,7 +45,7 @@ pub async fn open_file_with(
 }
 
 /// Opens a member's database and ignores its WAL.
-pub(super) async fn open_database(path: PathBuf, label: String) -> Result<Opened, Error> {
+pub(super) async fn open_database(path: PathBuf, label: String) -> Result<OpenedSource, Error> {
     open_with_label(path, label, false, Identities::none()).await
 }
 
@@ -54,14 +54,14 @@ async fn open_with_label(
     label: String,
     skip_hash_check: bool,
     identities: Identities,
-) -> Result<Opened, Error> {
+) -> Result<OpenedSource, Error> {
     let inspect_path = path.clone();
     let inspect_identities = identities.clone();
     let inspect = move || inspect_file(label, &inspect_path, skip_hash_check, &inspect_identities);
     let source = spawn_blocking(inspect).await??;
 
     let chunks: Chunks = Box::new(unpack::open_with(&path, &identities)?);
-    Ok(Opened::new(source, SourceBytes::Chunks(chunks)))
+    Ok(OpenedSource::new(source, SourceBytes::Chunks(chunks)))
 }
 
 /// Opens an external snapshot, labeled with its snapshot ID. The source remains readable after
@@ -69,7 +69,10 @@ async fn open_with_label(
 ///
 /// # Errors
 /// Fails in the same cases as [`open_file`].
-pub async fn open_fetched(fetched: &FetchedFile, skip_hash_check: bool) -> Result<Opened, Error> {
+pub async fn open_fetched(
+    fetched: &FetchedFile,
+    skip_hash_check: bool,
+) -> Result<OpenedSource, Error> {
     let mut opened = open_file(fetched.path(), skip_hash_check).await?;
 
     let file = &fetched.file.facts;
@@ -86,10 +89,10 @@ fn inspect_file(
     path: &Path,
     skip_hash_check: bool,
     identities: &Identities,
-) -> Result<Source, Error> {
+) -> Result<RestoreSource, Error> {
     if unpack::is_plain(path)? {
-        Ok(Source::inspect(label, LocalFile::open(path)?, None, skip_hash_check)?)
+        Ok(RestoreSource::inspect(label, LocalFile::open(path)?, None, skip_hash_check)?)
     } else {
-        Ok(Source::inspect_stream(label, unpack::open_with(path, identities)?)?)
+        Ok(RestoreSource::inspect_stream(label, unpack::open_with(path, identities)?)?)
     }
 }

@@ -14,14 +14,16 @@ use etcdr_restore_engine::salvage::{
     Base, Condition, Replay, is_unusable_database, newest_revision_on_any_page,
     write_readable_records,
 };
-use etcdr_restore_engine::stream::{Checked, Expected, Source as Image, as_snapshot_file};
+use etcdr_restore_engine::stream::{
+    ExpectedChecksum, HashVerifier, RestoreSource as Image, as_snapshot_file,
+};
 use etcdr_restore_engine::wal::survey::{Damage, Survey};
 use etcdr_schemas::report::{History, RejectedBase, Salvage, SalvageBase, StopReason};
 use etcdr_schemas::{Notice, NoticeKind, Progress, Sha256Digest};
 use tokio::task::spawn_blocking;
 
 use super::file::open_database;
-use super::{Opened, open_source};
+use super::{OpenedSource, open_source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
 use crate::recovery::salvage::backups::Backups;
@@ -48,7 +50,7 @@ pub async fn open_with_replay(
     skip_hash_check: bool,
     options: &ReplayOptions,
     new_file: &MakeFile<'_>,
-) -> Result<(Opened, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
     let job = ReplayJob { resolver, new_file };
     let opened = match (source, &options.wal) {
         (Source::DataDirectory(path), wal) => {
@@ -86,7 +88,7 @@ impl ReplayJob<'_> {
         &self,
         dir: &MemberDir,
         options: &ReplayOptions,
-    ) -> Result<Opened, Error> {
+    ) -> Result<OpenedSource, Error> {
         if !dir.wal.exists() && dir.snap_dbs().is_empty() {
             // If this is not a data directory at all, fail with the error for the missing database.
             LocalFile::open(&dir.database)?;
@@ -111,8 +113,12 @@ impl ReplayJob<'_> {
     }
 
     /// Replays the WAL in `dir` on a snapshot.
-    async fn open_snapshot(&self, snapshot: Opened, dir: &MemberDir) -> Result<Opened, Error> {
-        let Opened { source, bytes, highest_seen, mut notices, .. } = snapshot;
+    async fn open_snapshot(
+        &self,
+        snapshot: OpenedSource,
+        dir: &MemberDir,
+    ) -> Result<OpenedSource, Error> {
+        let OpenedSource { source, bytes, highest_seen, mut notices, .. } = snapshot;
         let mut copy = (self.new_file)()?;
         let scratch = copy.dir().to_owned();
 
@@ -126,7 +132,7 @@ impl ReplayJob<'_> {
                 SourceBytes::File(path) => path,
                 SourceBytes::Chunks(chunks) => {
                     as_snapshot_file(chunks, &mut |chunk| copy.write_all(&chunk))?;
-                    copy.now_at()
+                    copy.current_path()
                 }
             };
             BaseSelection::from_snapshot(&path, &replay_dir, &replay_scratch, progress.as_ref())
@@ -147,7 +153,7 @@ impl ReplayJob<'_> {
         dir: &MemberDir,
         label: String,
         scratch: PathBuf,
-    ) -> Result<Opened, Error> {
+    ) -> Result<OpenedSource, Error> {
         let no_base_error = |selection: &BaseSelection| EngineError::NoBase {
             path: dir.path.clone(),
             reason: notices::format_rejections(&selection.rejected),
@@ -194,7 +200,7 @@ impl ReplayJob<'_> {
         database: &Path,
         wal: Survey,
         rejected_bases: Vec<RejectedBase>,
-    ) -> Result<Opened, Error> {
+    ) -> Result<OpenedSource, Error> {
         let path = database.to_owned();
         let write =
             move |out, progress: &dyn Progress| write_readable_records(&path, out, progress);
@@ -293,19 +299,27 @@ async fn open_written_database(
     file: OutFile,
     content: Sha256Digest,
     label: String,
-) -> Result<Opened, Error> {
-    let path = file.now_at();
+) -> Result<OpenedSource, Error> {
+    let path = file.current_path();
     let size = path.metadata()?.len();
-    let expected = Expected { size, sha256: content, checked: Checked::ByWriter(History::All) };
+    let expected =
+        ExpectedChecksum { size, sha256: content, checked: HashVerifier::ByWriter(History::All) };
 
     let image = LocalFile::open(&path)?;
     let source =
         spawn_blocking(move || Image::inspect(label, image, Some(expected), false)).await??;
-    Ok(Opened { temporary_file: Some(file), ..Opened::new(source, SourceBytes::File(path)) })
+    Ok(OpenedSource {
+        temporary_file: Some(file),
+        ..OpenedSource::new(source, SourceBytes::File(path))
+    })
 }
 
 /// Attaches the salvage report to `opened`, with a warning if the backups have later revisions.
-fn with_salvage(mut opened: Opened, salvage: Salvage, backups: Option<&Backups>) -> Opened {
+fn with_salvage(
+    mut opened: OpenedSource,
+    salvage: Salvage,
+    backups: Option<&Backups>,
+) -> OpenedSource {
     let newest = backups.map(Backups::newest);
     if let Some((name, revision)) = newest.filter(|(_, revision)| *revision > salvage.revision) {
         opened.add_notices([notices::backup_is_newer(&name, revision, salvage.revision)]);
@@ -314,5 +328,9 @@ fn with_salvage(mut opened: Opened, salvage: Salvage, backups: Option<&Backups>)
 
     // Clients may have seen the lost revisions.
     let last_lost = salvage.lost_revisions.last().map(|lost| lost.last);
-    Opened { highest_seen: opened.highest_seen.max(last_lost), salvage: Some(salvage), ..opened }
+    OpenedSource {
+        highest_seen: opened.highest_seen.max(last_lost),
+        salvage: Some(salvage),
+        ..opened
+    }
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::{
-    Diagnose as _, ExitCode, HasNotices as _, Hidden, Notice, NoticeKind, Progress, SnapshotId,
+    Diagnose as _, ExitCode, HasNotices as _, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
 
 use super::{
-    Opened, before, open_fetched, open_file_with, open_stored_snapshot, open_written_moment,
+    OpenedSource, open_fetched, open_file_with, open_stored_snapshot, open_written_moment,
+    previous_snapshot,
 };
 use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
@@ -40,7 +41,7 @@ pub async fn open_source(
     resolver: &Resolver<'_>,
     source: Source<BuiltMoment>,
     skip_hash_check: bool,
-) -> Result<(Opened, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
     let (repository, stored) = match source {
         Source::Snapshot(repository, snapshot) => (repository, Stored::Snapshot(snapshot)),
         Source::PointInTime(repository, built) => (repository, Stored::PointInTime(built)),
@@ -63,11 +64,11 @@ pub async fn open_source(
 pub async fn open(
     finder: &Finder<'_>,
     source: Restorable<'_>,
-) -> Result<(Opened, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
     let mut notices = Vec::new();
     let stored = match source {
         Restorable::Snapshot(name) => {
-            Stored::Snapshot(Query::new(name, true).snapshot(finder, &mut notices).await?)
+            Stored::Snapshot(Query::new(name, true).resolve_snapshot(finder, &mut notices).await?)
         }
         Restorable::Name(name, options) => {
             Query::new(name, false).build(finder, options, &mut notices).await?
@@ -87,7 +88,7 @@ pub async fn open(
 async fn open_in_repository(
     finder: &Finder<'_>,
     stored: Stored<BuiltMoment>,
-) -> Result<(Opened, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
     Ok(match stored {
         Stored::Snapshot(snapshot) => (open_stored_snapshot(finder, &snapshot).await?, None),
         Stored::PointInTime(built) => {
@@ -146,8 +147,8 @@ impl Fallback {
 
             let repository = &FileRepository::open(settings, now).await?;
             let mut snapshots =
-                repository.look(&repository.cluster(cluster).await?, MAX_FILES).await?;
-            let progress: &Arc<dyn Progress> = &(Arc::new(Hidden) as _);
+                repository.examine_files(&repository.cluster(cluster).await?, MAX_FILES).await?;
+            let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
             Fetcher { repository, settings, scratch, progress }
                 .mark_incomplete(&mut snapshots)
                 .await;
@@ -172,7 +173,7 @@ impl Fallback {
         }
 
         let repository = settings.open().await?;
-        let is_point_in_time = MomentName::of(&self.name).is_some()
+        let is_point_in_time = MomentName::from_snapshot_name(&self.name).is_some()
             && !self.snapshot_only
             && (matches!(error, Error::Gone { .. })
                 || !repository.histories(cluster).await?.is_empty());
@@ -187,7 +188,11 @@ impl Fallback {
         if !is_damaged {
             return Ok(false);
         }
-        self.fall_back_from_snapshot(id, before(&repository, cluster, &id, now).await?, error)
+        self.fall_back_from_snapshot(
+            id,
+            previous_snapshot(&repository, cluster, &id, now).await?,
+            error,
+        )
     }
 
     /// Moves to the recovery point `name`, because later archived changes are unusable. The new

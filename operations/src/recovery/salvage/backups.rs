@@ -114,7 +114,7 @@ impl Backups {
                 None => None,
             };
             let image = self.repository.open_image(&self.snapshot.image, &self.identities).await?;
-            Ok((image.random(), moment.map(|moment| finder.changes_to(&moment))))
+            Ok((image.random(), moment.map(|moment| finder.segment_rows(&moment))))
         };
         let (image, changes) = match opened.await {
             Ok(opened) => opened,

@@ -134,7 +134,7 @@ struct BaseSearch<'a> {
 
 impl<'a> BaseSearch<'a> {
     fn new(wal_dir: &Path, scratch: &'a Path, progress: &'a dyn Progress) -> Self {
-        let wal = Survey::of(wal_dir);
+        let wal = Survey::from_dir(wal_dir);
         let selection = BaseSelection {
             wal,
             replay: None,

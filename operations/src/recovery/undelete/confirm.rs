@@ -14,7 +14,7 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
 use tokio::time::{sleep, timeout};
 
 use super::live::{LiveObject, get_each_key};
-use super::plan::Lost;
+use super::plan::PendingWrite;
 use super::write::Outcome;
 use crate::snapshots::get::EncryptionConfig;
 use crate::support::stop::StopFlag;
@@ -24,7 +24,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl<'p> Outcome<'p> {
     /// Returns the completed writes of Kubernetes objects, excluding plain keys.
     #[must_use]
-    pub fn kubernetes_objects(&self) -> Vec<&'p Lost> {
+    pub fn kubernetes_objects(&self) -> Vec<&'p PendingWrite> {
         self.back.iter().copied().filter(|write| write.is_kubernetes_object).collect()
     }
 

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::SourceIdentity;
 use super::{Object, Objects, Origin};
-use crate::snapshots::get::MOST_HELD;
+use crate::snapshots::get::MAX_BUFFERED_BYTES;
 
 const MAGIC_V1: &[u8; 17] = b"etcdr undelete 1\n";
 const MAGIC: &[u8; 17] = b"etcdr undelete 2\n";
@@ -95,7 +95,7 @@ impl Objects {
 
 fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
     let mut objects = Vec::new();
-    let mut remaining_bytes = MOST_HELD;
+    let mut remaining_bytes = MAX_BUFFERED_BYTES;
     for _ in 0..count {
         let [discriminant] = read_array(input)?;
         let origin = ORIGINS.into_iter().find(|origin| *origin as u8 == discriminant);

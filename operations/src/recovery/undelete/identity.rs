@@ -15,7 +15,7 @@ use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use serde::{Deserialize, Serialize};
 
 use super::live::get;
-use crate::snapshots::get::{EncryptionConfig, Error, Found, Medium};
+use crate::snapshots::get::{DatabaseReader, EncryptionConfig, Error, KeyMatches};
 
 /// The maximum number of keys that are sampled to identify a cluster.
 const MAX_SAMPLES: usize = 32;
@@ -39,8 +39,8 @@ type KeyFingerprint = (i64, i64, usize);
 impl SourceIdentity {
     /// Reads the cluster's identity from the records of a recovery point.
     pub(super) fn read(
-        rows: &Rows<Medium>,
-        matches: &Found,
+        rows: &Rows<DatabaseReader>,
+        matches: &KeyMatches,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
         for key in PREFIXES.map(|prefix| format!("{prefix}namespaces/kube-system")) {
@@ -107,7 +107,7 @@ const fn classify_relation(
 }
 
 /// Returns up to [`MAX_SAMPLES`] of the least recently modified keys, with their fingerprints.
-fn sample_keys(rows: &Rows<Medium>) -> Result<Vec<(Vec<u8>, KeyFingerprint)>, Error> {
+fn sample_keys(rows: &Rows<DatabaseReader>) -> Result<Vec<(Vec<u8>, KeyFingerprint)>, Error> {
     let to_sample = |row_key: RowKey, row: &KeyValue<'_>| {
         let fingerprint = (!row_key.tombstone).then_some((
             row.create_revision.0,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use etcdr_restore_engine::kubernetes::facts::{Owner, Reference};
-use etcdr_restore_engine::kubernetes::{DEFINITIONS, ObjectKey, ObjectKind, PREFIXES};
+use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind, PREFIXES};
 use etcdr_schemas::escape::{key_text, shortened};
 
 // The directories in which the API server stores each resource, relative to the registry root.
@@ -60,7 +60,7 @@ impl RegistryRoot {
     /// Returns the key of the CRD that would define an object's kind, or `None` if the object's key
     /// has no API group.
     pub(super) fn crd_key(self, object: &ObjectKey<'_>) -> Option<Bytes> {
-        object.group.map(|_| self.key(DEFINITIONS, None, &object.full_resource()))
+        object.group.map(|_| self.key(CRD_KEY_PREFIX, None, &object.full_resource()))
     }
 
     /// Returns the possible keys of an owner. There may be two, because an owner reference does not

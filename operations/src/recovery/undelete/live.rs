@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use etcdr_node::{Client, Error};
 use etcdr_restore_engine::kubernetes::facts::Details;
-use etcdr_restore_engine::kubernetes::{DEFINITIONS, ObjectKey, ObjectKind};
+use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::report::undelete::PreviousVersion;
@@ -118,7 +118,7 @@ impl LiveState {
         };
         for root in distinct_roots(candidates.iter()) {
             let keys =
-                list_keys(client, root.directory_prefix(DEFINITIONS), is_in_owner_group).await?;
+                list_keys(client, root.directory_prefix(CRD_KEY_PREFIX), is_in_owner_group).await?;
             get_each_key(client, keys, |stored| {
                 let plaintext = encryption.open(&stored.key, &stored.value);
                 self.kinds.extend(plaintext.and_then(|value| ObjectKind::defined_by(&value)));

@@ -20,7 +20,7 @@ pub use super::preflight::Options;
 
 /// A planned write of one object to the live cluster.
 #[derive(Debug, Clone)]
-pub struct Lost {
+pub struct PendingWrite {
     /// The key and the value to write.
     pub object: Object,
     /// The mod revision of the live value to replace, or `None` if the key does not exist.
@@ -45,7 +45,7 @@ pub struct Lost {
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
     /// The planned writes, in execution order.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<PendingWrite>,
     /// The verdict for each object.
     pub verdicts: Vec<ObjectVerdict>,
     /// The number of requested objects that are already present in the live cluster.
@@ -107,7 +107,7 @@ impl Plan {
             if decision.verdict.is_write() {
                 let previous = live.objects.get(key).map(|object| object.version);
                 let requires = decision.requires.iter().map(|index| decisions[*index].transaction);
-                plan.lost.push(Lost {
+                plan.lost.push(PendingWrite {
                     object: candidate.object.clone(),
                     replaces: previous.map(|version| version.mod_revision),
                     previous,

@@ -12,7 +12,9 @@ use tokio::task::spawn_blocking;
 
 use super::keys::container_keys;
 use crate::archive::{Finder, MomentName, lifecycle_history, start_of_last_deletion};
-use crate::snapshots::get::{self, EncryptionConfig, Error, KeySource, MOST_HELD, Search, Values};
+use crate::snapshots::get::{
+    self, EncryptionConfig, Error, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
+};
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
 const SEARCH_PERIODS: [TimeDelta; 4] =
@@ -197,24 +199,24 @@ impl PointSearch<'_> {
         }
 
         spawn_blocking(move || {
-            let search = Search {
+            let search = KeySearch {
                 values: Values::Single,
-                most: MOST_HELD,
+                max_bytes: MAX_BUFFERED_BYTES,
                 omits_value: &|_| true,
-                passes_over: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
+                skips_version: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
             };
             let matches = search.run(&source.rows()?, selector)?;
 
             let is_terminating = |key: &[u8]| {
                 let version = matches.keys.get(key).or(matches.containers.get(key));
-                version.is_some_and(|version| version.is_passed_over)
+                version.is_some_and(|version| version.is_skipped)
             };
             let is_restorable = |key: &[u8]| {
                 !is_terminating(key)
                     && !container_keys(key).iter().any(|container| is_terminating(container))
             };
             let is_covered = |name: &&Selector| {
-                matches.keys.keys().any(|key| name.fits(key) && is_restorable(key))
+                matches.keys.keys().any(|key| name.matches(key) && is_restorable(key))
             };
 
             let names = matches.selector.split();

@@ -14,7 +14,7 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, UndoEntry, Verdict, WriteRe
 use etcdr_schemas::report::{LostObjects, UndeleteReport};
 
 use super::Objects;
-use super::plan::{Lost, Plan, object_verdict};
+use super::plan::{PendingWrite, Plan, object_verdict};
 use super::undo::value_checksum;
 use super::write::Outcome;
 
@@ -137,7 +137,7 @@ pub fn group_by_kind<'k>(keys: impl IntoIterator<Item = &'k [u8]>) -> Vec<LostOb
 
 /// A created object that kubectl can delete.
 struct KubectlDeletion<'p> {
-    write: &'p Lost,
+    write: &'p PendingWrite,
     name: ObjectKey<'p>,
     /// Whether the object is known to have been written.
     is_write_certain: bool,

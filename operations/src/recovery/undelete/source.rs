@@ -13,7 +13,8 @@ use super::identity::SourceIdentity;
 use super::keys::{claim_prefixes, container_keys, is_claim_with_prefix};
 use super::{Object, Objects, Origin, skip};
 use crate::snapshots::get::{
-    EncryptionConfig, Error, Found, KeySource, MOST_HELD, Medium, Search, Values,
+    DatabaseReader, EncryptionConfig, Error, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES,
+    Values,
 };
 use crate::support::key_prefix::kind_prefix;
 
@@ -22,7 +23,8 @@ use crate::support::key_prefix::kind_prefix;
 ///
 /// For a terminating object, the version from before the deletion is read if the source has it. If
 /// `all_kinds` is set, a namespace or a prefix also selects the objects that controllers manage.
-/// The caller must set [`Objects::from`] and the cluster ID. The returned [`Found`] has no values.
+/// The caller must set [`Objects::from`] and the cluster ID. The returned [`KeyMatches`] has no
+/// values.
 ///
 /// # Errors
 /// Returns the same errors as [`crate::snapshots::get::read`].
@@ -31,7 +33,7 @@ pub async fn read_objects(
     selector: Selector,
     all_kinds: bool,
     encryption: EncryptionConfig,
-) -> Result<(Objects, Found), Error> {
+) -> Result<(Objects, KeyMatches), Error> {
     spawn_blocking(move || {
         let reader = ObjectReader { rows: source.rows()?, all_kinds, encryption };
         reader.read(selector)
@@ -49,7 +51,7 @@ pub async fn read(
     selector: Selector,
     all_kinds: bool,
     encryption: EncryptionConfig,
-) -> Result<(Vec<Object>, Found), Error> {
+) -> Result<(Vec<Object>, KeyMatches), Error> {
     let (Objects { mut all, .. }, matches) =
         read_objects(source, selector, all_kinds, encryption).await?;
     all.retain(|object| !object.is_omitted());
@@ -58,13 +60,13 @@ pub async fn read(
 
 /// A blocking reader of objects from the records of a recovery point.
 struct ObjectReader {
-    rows: Rows<Medium>,
+    rows: Rows<DatabaseReader>,
     all_kinds: bool,
     encryption: EncryptionConfig,
 }
 
 impl ObjectReader {
-    fn read(&self, selector: Selector) -> Result<(Objects, Found), Error> {
+    fn read(&self, selector: Selector) -> Result<(Objects, KeyMatches), Error> {
         let mut matches = self.search(selector)?;
         let names = matches.selector.split();
         let mut objects = BoundedObjects::default();
@@ -79,7 +81,8 @@ impl ObjectReader {
         }
         self.add_containers(&matches, &mut objects)?;
 
-        let unmatched = names.iter().filter(|name| !matches.keys.keys().any(|key| name.fits(key)));
+        let unmatched =
+            names.iter().filter(|name| !matches.keys.keys().any(|key| name.matches(key)));
         let objects = Objects {
             from: String::new(),
             all: objects.all,
@@ -91,7 +94,7 @@ impl ObjectReader {
     }
 
     /// Finds the keys that match `selector`, omitting the values of objects that will be skipped.
-    fn search(&self, selector: Selector) -> Result<Found, Error> {
+    fn search(&self, selector: Selector) -> Result<KeyMatches, Error> {
         let Self { encryption, .. } = self;
         let names = selector.split();
         let includes_all = self.all_kinds;
@@ -103,11 +106,11 @@ impl ObjectReader {
                 && selection_origin(&names, row.key) == Origin::Bulk
                 && skip::is_managed(&name, decode)
         };
-        let search = Search {
+        let search = KeySearch {
             values: Values::All,
-            most: MOST_HELD,
+            max_bytes: MAX_BUFFERED_BYTES,
             omits_value: &omits_value,
-            passes_over: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
+            skips_version: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
         };
         search.run(&self.rows, selector)
     }
@@ -123,7 +126,7 @@ impl ObjectReader {
 
     /// Adds the PersistentVolumeClaims of the selected StatefulSets. A StatefulSet that is restored
     /// without its claims would create new, empty ones.
-    fn add_claims(&self, matches: &Found, objects: &mut BoundedObjects) -> Result<(), Error> {
+    fn add_claims(&self, matches: &KeyMatches, objects: &mut BoundedObjects) -> Result<(), Error> {
         let mut prefixes = Vec::new();
         for object in &objects.all {
             if ObjectKey::parse(&object.key).is_some_and(|name| name.resource == "statefulsets")
@@ -136,7 +139,7 @@ impl ObjectReader {
         }
 
         // Skip the claims that a requested prefix already covers.
-        prefixes.retain(|prefix| !(matches.selector.prefix && matches.selector.fits(prefix)));
+        prefixes.retain(|prefix| !(matches.selector.prefix && matches.selector.matches(prefix)));
         if prefixes.is_empty() {
             return Ok(());
         }
@@ -153,7 +156,11 @@ impl ObjectReader {
     }
 
     /// Adds the namespaces and CRDs that the selected objects need.
-    fn add_containers(&self, matches: &Found, objects: &mut BoundedObjects) -> Result<(), Error> {
+    fn add_containers(
+        &self,
+        matches: &KeyMatches,
+        objects: &mut BoundedObjects,
+    ) -> Result<(), Error> {
         let needed: BTreeSet<_> = matches.keys.keys().flat_map(|key| container_keys(key)).collect();
         for key in needed {
             if let Some(version) = matches.containers.get(&*key)
@@ -169,7 +176,7 @@ impl ObjectReader {
 /// Returns the most specific way in which the requested names select a key.
 fn selection_origin(names: &[Selector], key: &[u8]) -> Origin {
     let mut origin = Origin::Bulk;
-    for name in names.iter().filter(|name| name.fits(key)) {
+    for name in names.iter().filter(|name| name.matches(key)) {
         let is_exact_key = !name.prefix && name.keys.iter().any(|exact| exact == key);
         if is_exact_key || name.is_single() {
             return Origin::Name;
@@ -189,7 +196,7 @@ fn prefix_selects_kind(prefix: &[u8], key: &[u8]) -> bool {
     ObjectKey::parse(key).is_none() || prefix.len() + 1 >= kind_prefix(key).len()
 }
 
-/// A list of objects whose estimated memory use is limited to [`MOST_HELD`].
+/// A list of objects whose estimated memory use is limited to [`MAX_BUFFERED_BYTES`].
 #[derive(Default)]
 struct BoundedObjects {
     all: Vec<Object>,
@@ -199,8 +206,8 @@ struct BoundedObjects {
 impl BoundedObjects {
     fn add(&mut self, key: &[u8], value: Vec<u8>, origin: Origin) -> Result<(), Error> {
         self.memory_bytes += Object::estimated_memory_bytes(key.len() + value.len());
-        if self.memory_bytes > MOST_HELD {
-            return Err(Error::TooMuch { most: MOST_HELD });
+        if self.memory_bytes > MAX_BUFFERED_BYTES {
+            return Err(Error::TooMuch { most: MAX_BUFFERED_BYTES });
         }
         self.all.push(Object { key: key.to_vec().into(), value: value.into(), origin });
         Ok(())

@@ -105,7 +105,7 @@ async fn revert_entry(
     if options.apply {
         let value = previous.map(|previous| previous.value);
         let change = GuardedChange { key, value, lease, mod_revision: live.mod_revision };
-        let committed = client.writer().commit_unchanged([change]).await?;
+        let committed = client.writer().commit_if_unchanged([change]).await?;
         reverted.result = Some(committed.map_or(WriteResult::Conflict, |_| WriteResult::Written));
         if committed.is_none() {
             let text = "another client wrote it at the same time; run the command again";

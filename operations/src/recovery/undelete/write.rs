@@ -10,14 +10,14 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
 use futures_util::{StreamExt as _, stream};
 
 use super::MAX_CONCURRENT_REQUESTS;
-use super::plan::{Lost, Plan};
+use super::plan::{PendingWrite, Plan};
 use crate::support::stop::StopFlag;
 
 /// The result of applying a plan.
 #[derive(Debug, Default)]
 pub struct Outcome<'p> {
     /// The writes that were committed.
-    pub back: Vec<&'p Lost>,
+    pub back: Vec<&'p PendingWrite>,
     /// The number of objects that were not written because of a conflicting write by another
     /// client.
     pub overtaken: usize,
@@ -68,7 +68,7 @@ impl Plan {
                 ready.into_iter().take_while(|_| can_continue()).map(|writes| async move {
                     let committed = client
                         .writer()
-                        .commit_unchanged(writes.iter().map(to_guarded_change))
+                        .commit_if_unchanged(writes.iter().map(to_guarded_change))
                         .await;
                     error_count.fetch_add(usize::from(committed.is_err()), Relaxed);
                     (writes, committed)
@@ -90,7 +90,7 @@ impl Plan {
     }
 }
 
-fn to_guarded_change(write: &Lost) -> GuardedChange {
+fn to_guarded_change(write: &PendingWrite) -> GuardedChange {
     GuardedChange {
         key: write.object.key.clone(),
         value: Some(write.object.value.clone()),
@@ -101,7 +101,11 @@ fn to_guarded_change(write: &Lost) -> GuardedChange {
 
 impl<'p> Outcome<'p> {
     /// Records the result of one transaction. `Ok(None)` means that another client wrote first.
-    fn record_commit(&mut self, writes: &'p [Lost], committed: Result<Option<Revision>, Error>) {
+    fn record_commit(
+        &mut self,
+        writes: &'p [PendingWrite],
+        committed: Result<Option<Revision>, Error>,
+    ) {
         match committed {
             Ok(revision @ Some(_)) => {
                 for write in writes {
@@ -132,7 +136,7 @@ impl<'p> Outcome<'p> {
         }
     }
 
-    fn add_conflict(&mut self, write: &Lost, reason: Reason) {
+    fn add_conflict(&mut self, write: &PendingWrite, reason: Reason) {
         self.overtaken += 1;
         let state =
             WriteState { result: WriteResult::Conflict, revision: None, reason: Some(reason) };

@@ -71,7 +71,7 @@ pub(crate) async fn open_primary(settings: &Settings) -> Option<Repository> {
 
 /// Opens the repository within `open_timeout`. Fails immediately if it was recently unreachable.
 async fn connect(settings: &Settings, open_timeout: Duration) -> Result<Repository, Error> {
-    let name = settings.config.repository.called();
+    let name = settings.config.repository.display_name();
     if settings.unreachable.contains(name) {
         return Err(Error::NoResponse);
     }
@@ -88,7 +88,7 @@ async fn connect(settings: &Settings, open_timeout: Duration) -> Result<Reposito
 
 /// Records that the repository timed out, and returns the corresponding error.
 fn mark_unreachable(settings: &Settings) -> Error {
-    settings.unreachable.insert(settings.config.repository.called());
+    settings.unreachable.insert(settings.config.repository.display_name());
     Error::NoResponse
 }
 
@@ -100,14 +100,14 @@ async fn open_with_short_retries(mut settings: Settings) -> Result<Repository, E
 }
 
 /// Returns the note for a secondary repository that could not be queried.
-pub(crate) fn not_considered(name: &str, error: &Error) -> Notice {
+pub(crate) fn unreachable_notice(name: &str, error: &Error) -> Notice {
     NoticeKind::ReplicaUnreachable
         .with(format!("cannot check repository {name} for newer data: {error}"))
 }
 
 /// Runs a query on each secondary repository in the background, and returns the names and results
 /// of those that succeed within [`QUERY_TIMEOUT`].
-pub(crate) async fn each_further<T, F: Future<Output = Result<T, Error>>>(
+pub(crate) async fn query_secondaries_in_background<T, F: Future<Output = Result<T, Error>>>(
     settings: &Settings,
     query: impl Fn(Repository) -> F,
 ) -> Vec<(String, T)> {

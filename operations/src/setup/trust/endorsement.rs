@@ -6,7 +6,7 @@ use etcdr_schemas::repository::CopyRecord;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind};
 
 use super::recipients::Change;
-use super::{check_operator, weigh};
+use super::{assess_recipients, check_operator};
 use crate::Error;
 use crate::setup::settings::Settings;
 
@@ -15,8 +15,8 @@ use crate::setup::settings::Settings;
 /// The signer vouches for the content, so the content must match this host's local state.
 ///
 /// # Errors
-/// Those of [`check_operator`] and [`weigh`]. An invalid signature is not an error, because the new
-/// signature replaces it.
+/// Those of [`check_operator`] and [`assess_recipients`]. An invalid signature is not an error,
+/// because the new signature replaces it.
 pub async fn check_before_signing(
     settings: &Settings,
     repository: &Repository,
@@ -24,8 +24,8 @@ pub async fn check_before_signing(
     now: DateTime<Utc>,
 ) -> Result<Option<Change>, Error> {
     check_operator(settings, Some(key))?;
-    match weigh(settings, repository, now).await {
-        Ok(weighed) => Ok(weighed.decision.change.filter(Change::is_of_content)),
+    match assess_recipients(settings, repository, now).await {
+        Ok(weighed) => Ok(weighed.decision.change.filter(Change::is_content_change)),
         Err(Error::Repository(RepositoryError::UntrustedRecipients { .. })) => Ok(None),
         Err(error) => Err(error),
     }

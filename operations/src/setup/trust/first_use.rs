@@ -4,11 +4,11 @@
 //! can restore an old list together with its valid signature, and only newer snapshots reveal that.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error, InfoSignature, Recent, Repository, newest};
+use etcdr_repository::{Error, InfoSignature, RecentSnapshots, Repository, newest};
 use etcdr_schemas::manifest::Encryption;
 use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Subcommand, message};
 
-use super::recipients::Listed;
+use super::recipients::ListedRecipients;
 
 fn no_usable_snapshot_message() -> Message {
     message![
@@ -27,13 +27,13 @@ fn no_usable_snapshot_message() -> Message {
 pub(super) async fn check_recipients(
     repository: &Repository,
     cluster: &ClusterName,
-    listed: &Listed,
+    listed: &ListedRecipients,
     signature: &InfoSignature,
     now: DateTime<Utc>,
 ) -> Result<Option<Notice>, Error> {
     let listing = repository.list(cluster).await?;
-    let mut recent = Recent::of(repository, cluster, &listing, now);
-    recent.until_usable().await?;
+    let mut recent = RecentSnapshots::new(repository, cluster, &listing, now);
+    recent.load_until_usable().await?;
 
     let candidates = recent.candidates();
     let newest_id = newest::newest(&candidates, |candidate| candidate.taken.time().is_some())

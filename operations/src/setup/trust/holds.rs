@@ -30,7 +30,7 @@ impl Memory {
 
     /// Records the active holds of `cluster`, replacing those recorded earlier.
     pub fn note_holds(&self, cluster: &ClusterName, holds: &BTreeMap<SnapshotId, HoldState>) {
-        let held = holds.iter().filter(|(_, hold)| hold.holding().is_some());
+        let held = holds.iter().filter(|(_, hold)| hold.hold_description().is_some());
         let held = held.map(|(id, _)| HeldSnapshot { cluster: cluster.clone(), id: *id });
         let held: BTreeSet<_> = held.take(MAX_RECORDED_HOLDS).collect();
 

@@ -1,9 +1,10 @@
 //! Caches the objects read from a cluster's repository, so that decisions can be pure functions.
 //!
-//! A decision takes a [`KnownCluster`], and returns either a result or the objects that it still
-//! needs ([`Unread`]). [`Reader::decide`] reads those objects and calls the decision again. As a
-//! result, each object is read at most once, and decisions can be tested without a storage backend.
-//! Concurrent deletions by agents are handled in one place, by refreshing the listings.
+//! A decision takes a [`ClusterCache`], and returns either a result or the objects that it still
+//! needs ([`UnreadObjects`]). [`CacheLoader::decide`] reads those objects and calls the decision
+//! again. As a result, each object is read at most once, and decisions can be tested without a
+//! storage backend. Concurrent deletions by agents are handled in one place, by refreshing the
+//! listings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,30 +22,30 @@ mod bodies;
 mod reader;
 
 pub use bodies::NextChange;
-pub(crate) use bodies::{Row, Times};
-pub(crate) use reader::Reader;
+pub(crate) use bodies::{ReceiveTimes, Row};
+pub(crate) use reader::CacheLoader;
 
 /// The contents of an object, or the error that makes the object unusable.
-pub(crate) type Read<T> = Result<T, Arc<RepositoryError>>;
+pub(crate) type CachedRead<T> = Result<T, Arc<RepositoryError>>;
 
 /// Returns `true` if the error means that an object exists but is corrupt.
-pub(crate) fn is_damage(error: &RepositoryError) -> bool {
+pub(crate) fn is_corruption(error: &RepositoryError) -> bool {
     error.exit_code() == ExitCode::Damaged
 }
 
 /// Returns `true` if the error means that a manifest is corrupt or lacks a required signature. The
 /// caller then falls back to other snapshots.
 pub(crate) fn is_unusable(error: &RepositoryError) -> bool {
-    is_damage(error) || error.exit_code() == ExitCode::Key
+    is_corruption(error) || error.exit_code() == ExitCode::Key
 }
 
 /// The objects that a decision needs and that are not cached yet. They are read concurrently.
 #[derive(Debug)]
-pub(crate) struct Unread(Vec<Object>);
+pub(crate) struct UnreadObjects(Vec<ObjectRequest>);
 
 /// An item of a cluster's repository data that a decision can request.
 #[derive(Debug, Clone)]
-pub(crate) enum Object {
+pub(crate) enum ObjectRequest {
     /// The listing of snapshots.
     Snapshots,
     /// The listing of timelines.
@@ -75,30 +76,30 @@ pub(crate) enum Object {
     },
 }
 
-/// The result of reading an [`Object`], together with its cache key.
-pub(crate) enum Content {
+/// The result of reading an [`ObjectRequest`], together with its cache key.
+pub(crate) enum ObjectContent {
     Snapshots(Arc<Listing>),
     Histories(Vec<HistoryId>),
     Ledger(Ledger),
     Segments(HistoryId, Vec<ListedSegment>),
-    Record(HistoryId, Read<(HistoryRecord, bool)>),
-    Manifest(SnapshotId, Box<Read<LoadedManifest>>),
-    Named(String, Read<SnapshotId>),
-    Head(String, Box<Read<SegmentHead>>),
-    Times(String, Read<Times>),
-    LastRows((String, Revision), Read<Vec<Row>>),
-    SharedRows((SnapshotId, Vec<RowKey>), Read<Option<bool>>),
+    Record(HistoryId, CachedRead<(HistoryRecord, bool)>),
+    Manifest(SnapshotId, Box<CachedRead<LoadedManifest>>),
+    Named(String, CachedRead<SnapshotId>),
+    Head(String, Box<CachedRead<SegmentHead>>),
+    Times(String, CachedRead<ReceiveTimes>),
+    LastRows((String, Revision), CachedRead<Vec<Row>>),
+    SharedRows((SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>),
 }
 
-impl Unread {
+impl UnreadObjects {
     /// Returns the objects to read.
-    pub(crate) fn into_objects(self) -> Vec<Object> {
+    pub(crate) fn into_objects(self) -> Vec<ObjectRequest> {
         self.0
     }
 
     /// Collects the values of all `results`. If any result lacks objects, returns the objects that
     /// all of them lack, so that they can be read in one batch.
-    pub(crate) fn all<T>(
+    pub(crate) fn collect_all<T>(
         results: impl IntoIterator<Item = Result<T, Self>>,
     ) -> Result<Vec<T>, Self> {
         let mut values = Vec::new();
@@ -116,8 +117,8 @@ impl Unread {
 
 /// A cache of the objects that have been read from one cluster's part of a repository.
 ///
-/// Each accessor returns [`Unread`] if its object is not cached yet.
-pub(crate) struct KnownCluster {
+/// Each accessor returns [`UnreadObjects`] if its object is not cached yet.
+pub(crate) struct ClusterCache {
     /// The cluster name.
     pub(crate) name: ClusterName,
     /// The repository ID.
@@ -125,7 +126,7 @@ pub(crate) struct KnownCluster {
     /// The current time, which is fixed for all decisions that use this cache.
     pub(crate) now: DateTime<Utc>,
     /// Whether at least one decryption key is available.
-    pub(crate) has_key: bool,
+    pub(crate) has_decryption_key: bool,
     /// The snapshots that turned out to be corrupt while a point in time was being rebuilt.
     pub(crate) damaged_snapshots: BTreeSet<SnapshotId>,
     /// The object keys of the segments that turned out to be corrupt while a point in time was
@@ -135,16 +136,16 @@ pub(crate) struct KnownCluster {
     histories: Option<Vec<HistoryId>>,
     ledger: Option<Ledger>,
     segments: BTreeMap<HistoryId, Vec<ListedSegment>>,
-    records: BTreeMap<HistoryId, Read<(HistoryRecord, bool)>>,
-    manifests: BTreeMap<SnapshotId, Read<LoadedManifest>>,
-    resolved_names: BTreeMap<String, Read<SnapshotId>>,
-    heads: BTreeMap<String, Read<SegmentHead>>,
-    times: BTreeMap<String, Read<Times>>,
-    last_rows: BTreeMap<(String, Revision), Read<Vec<Row>>>,
-    shared_rows: BTreeMap<(SnapshotId, Vec<RowKey>), Read<Option<bool>>>,
+    records: BTreeMap<HistoryId, CachedRead<(HistoryRecord, bool)>>,
+    manifests: BTreeMap<SnapshotId, CachedRead<LoadedManifest>>,
+    resolved_names: BTreeMap<String, CachedRead<SnapshotId>>,
+    heads: BTreeMap<String, CachedRead<SegmentHead>>,
+    times: BTreeMap<String, CachedRead<ReceiveTimes>>,
+    last_rows: BTreeMap<(String, Revision), CachedRead<Vec<Row>>>,
+    shared_rows: BTreeMap<(SnapshotId, Vec<RowKey>), CachedRead<Option<bool>>>,
 }
 
-impl KnownCluster {
+impl ClusterCache {
     /// Creates an empty cache.
     pub(crate) fn new(
         name: ClusterName,
@@ -156,7 +157,7 @@ impl KnownCluster {
             name,
             repository_id,
             now,
-            has_key,
+            has_decryption_key: has_key,
             damaged_snapshots: BTreeSet::new(),
             damaged_segments: BTreeSet::new(),
             snapshots: None,
@@ -184,71 +185,90 @@ impl KnownCluster {
     }
 
     /// Inserts the result of a read into the cache.
-    pub(crate) fn add(&mut self, content: Content) {
+    pub(crate) fn add(&mut self, content: ObjectContent) {
         match content {
-            Content::Snapshots(listing) => self.snapshots = Some(listing),
-            Content::Histories(ids) => self.histories = Some(ids),
-            Content::Ledger(ledger) => self.ledger = Some(ledger),
-            Content::Segments(id, segments) => drop(self.segments.insert(id, segments)),
-            Content::Record(id, record) => drop(self.records.insert(id, record)),
-            Content::Manifest(id, manifest) => drop(self.manifests.insert(id, *manifest)),
-            Content::Named(name, id) => drop(self.resolved_names.insert(name, id)),
-            Content::Head(key, head) => drop(self.heads.insert(key, *head)),
-            Content::Times(key, times) => drop(self.times.insert(key, times)),
-            Content::LastRows(key, rows) => drop(self.last_rows.insert(key, rows)),
-            Content::SharedRows(key, shared) => drop(self.shared_rows.insert(key, shared)),
+            ObjectContent::Snapshots(listing) => self.snapshots = Some(listing),
+            ObjectContent::Histories(ids) => self.histories = Some(ids),
+            ObjectContent::Ledger(ledger) => self.ledger = Some(ledger),
+            ObjectContent::Segments(id, segments) => drop(self.segments.insert(id, segments)),
+            ObjectContent::Record(id, record) => drop(self.records.insert(id, record)),
+            ObjectContent::Manifest(id, manifest) => drop(self.manifests.insert(id, *manifest)),
+            ObjectContent::Named(name, id) => drop(self.resolved_names.insert(name, id)),
+            ObjectContent::Head(key, head) => drop(self.heads.insert(key, *head)),
+            ObjectContent::Times(key, times) => drop(self.times.insert(key, times)),
+            ObjectContent::LastRows(key, rows) => drop(self.last_rows.insert(key, rows)),
+            ObjectContent::SharedRows(key, shared) => drop(self.shared_rows.insert(key, shared)),
         }
     }
 
     /// Returns the listing of the cluster's snapshots.
-    pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, Unread> {
-        self.snapshots.as_ref().ok_or_else(|| Unread(vec![Object::Snapshots]))
+    pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, UnreadObjects> {
+        self.snapshots.as_ref().ok_or_else(|| UnreadObjects(vec![ObjectRequest::Snapshots]))
     }
 
     /// Returns the IDs of the cluster's timelines, in ascending order.
-    pub(crate) fn histories(&self) -> Result<&[HistoryId], Unread> {
-        self.histories.as_deref().ok_or_else(|| Unread(vec![Object::Histories]))
+    pub(crate) fn histories(&self) -> Result<&[HistoryId], UnreadObjects> {
+        self.histories.as_deref().ok_or_else(|| UnreadObjects(vec![ObjectRequest::Histories]))
     }
 
     /// Returns the deletion log. It is read after the listings, so that it accounts for everything
     /// that was pruned from them.
-    pub(crate) fn ledger(&self) -> Result<&Ledger, Unread> {
-        self.ledger.as_ref().ok_or_else(|| Unread(vec![Object::Ledger]))
+    pub(crate) fn ledger(&self) -> Result<&Ledger, UnreadObjects> {
+        self.ledger.as_ref().ok_or_else(|| UnreadObjects(vec![ObjectRequest::Ledger]))
     }
 
     /// Returns the segments of a timeline, ordered by first revision. Merged segments (packs) come
     /// first.
-    pub(crate) fn segments(&self, history: HistoryId) -> Result<&[ListedSegment], Unread> {
+    pub(crate) fn segments(&self, history: HistoryId) -> Result<&[ListedSegment], UnreadObjects> {
         let cached = self.segments.get(&history).map(Vec::as_slice);
-        cached.ok_or_else(|| Unread(vec![Object::Segments(history)]))
+        cached.ok_or_else(|| UnreadObjects(vec![ObjectRequest::Segments(history)]))
     }
 
     /// Returns the record of a timeline, and whether the record is trusted on its own. If a public
     /// key is configured, only a signed record is.
-    pub(crate) fn record(&self, id: HistoryId) -> Result<&Read<(HistoryRecord, bool)>, Unread> {
-        self.records.get(&id).ok_or_else(|| Unread(vec![Object::Record(id)]))
+    pub(crate) fn record(
+        &self,
+        id: HistoryId,
+    ) -> Result<&CachedRead<(HistoryRecord, bool)>, UnreadObjects> {
+        self.records.get(&id).ok_or_else(|| UnreadObjects(vec![ObjectRequest::Record(id)]))
     }
 
     /// Returns the manifest of a snapshot.
-    pub(crate) fn manifest(&self, id: &SnapshotId) -> Result<&Read<LoadedManifest>, Unread> {
-        self.manifests.get(id).ok_or_else(|| Unread(vec![Object::Manifest(*id)]))
+    pub(crate) fn manifest(
+        &self,
+        id: &SnapshotId,
+    ) -> Result<&CachedRead<LoadedManifest>, UnreadObjects> {
+        self.manifests.get(id).ok_or_else(|| UnreadObjects(vec![ObjectRequest::Manifest(*id)]))
     }
 
     /// Returns the ID of the snapshot that `name` resolves to.
-    pub(crate) fn resolve(&self, name: &SnapshotName) -> Result<&Read<SnapshotId>, Unread> {
+    pub(crate) fn resolve(
+        &self,
+        name: &SnapshotName,
+    ) -> Result<&CachedRead<SnapshotId>, UnreadObjects> {
         self.snapshots()?;
         let cached = self.resolved_names.get(&name.to_string());
-        cached.ok_or_else(|| Unread(vec![Object::Named(name.clone())]))
+        cached.ok_or_else(|| UnreadObjects(vec![ObjectRequest::Named(name.clone())]))
     }
 
     /// Returns the header of a segment.
-    pub(crate) fn head(&self, segment: &ListedSegment) -> Result<&Read<SegmentHead>, Unread> {
-        self.heads.get(segment.key()).ok_or_else(|| Unread(vec![Object::Head(segment.clone())]))
+    pub(crate) fn head(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<&CachedRead<SegmentHead>, UnreadObjects> {
+        self.heads
+            .get(segment.key())
+            .ok_or_else(|| UnreadObjects(vec![ObjectRequest::Head(segment.clone())]))
     }
 
     /// Returns the times at which a segment's changes were received.
-    pub(crate) fn times(&self, segment: &ListedSegment) -> Result<&Read<Times>, Unread> {
-        self.times.get(segment.key()).ok_or_else(|| Unread(vec![Object::Times(segment.clone())]))
+    pub(crate) fn times(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<&CachedRead<ReceiveTimes>, UnreadObjects> {
+        self.times
+            .get(segment.key())
+            .ok_or_else(|| UnreadObjects(vec![ObjectRequest::Times(segment.clone())]))
     }
 
     /// Returns the MVCC records up to revision `up_to`, from the last block of `segment` that has
@@ -257,9 +277,9 @@ impl KnownCluster {
         &self,
         segment: &ListedSegment,
         up_to: Revision,
-    ) -> Result<&Read<Vec<Row>>, Unread> {
+    ) -> Result<&CachedRead<Vec<Row>>, UnreadObjects> {
         let cached = self.last_rows.get(&(segment.key().to_owned(), up_to));
-        cached.ok_or_else(|| Unread(vec![Object::LastRows(segment.clone(), up_to)]))
+        cached.ok_or_else(|| UnreadObjects(vec![ObjectRequest::LastRows(segment.clone(), up_to)]))
     }
 
     /// Returns whether a snapshot contains the given MVCC records. The result is `None` if this
@@ -268,7 +288,7 @@ impl KnownCluster {
         &self,
         loaded: &LoadedManifest,
         rows: Vec<Row>,
-    ) -> Result<&Read<Option<bool>>, Unread> {
+    ) -> Result<&CachedRead<Option<bool>>, UnreadObjects> {
         let manifest = &loaded.manifest;
         let row_keys = rows.iter().map(|(key, _)| *key).collect();
         if let Some(shared) = self.shared_rows.get(&(manifest.id, row_keys)) {
@@ -277,6 +297,11 @@ impl KnownCluster {
 
         let image = Box::new(manifest.image.clone());
         let compacted = manifest.compact_revision.unwrap_or_default();
-        Err(Unread(vec![Object::SharedRows { snapshot: manifest.id, image, compacted, rows }]))
+        Err(UnreadObjects(vec![ObjectRequest::SharedRows {
+            snapshot: manifest.id,
+            image,
+            compacted,
+            rows,
+        }]))
     }
 }

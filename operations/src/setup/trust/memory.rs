@@ -7,7 +7,8 @@ use std::fmt;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Error, Listing, LoadedManifest, Recent, Repository, StoreFault, Taken,
+    Candidate, Error, Listing, LoadedManifest, RecentSnapshots, Repository, SnapshotTime,
+    StoreFault,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::units::Span;
@@ -136,7 +137,7 @@ pub struct Memory {
 impl Memory {
     /// Opens the record for the repository that `settings` selects.
     #[must_use]
-    pub fn of(settings: &Settings) -> Self {
+    pub fn from_settings(settings: &Settings) -> Self {
         let folder = settings.state().unwrap_or_else(|error| {
             tracing::debug!(%error, "no state directory is available");
             None
@@ -184,7 +185,7 @@ impl Memory {
     }
 
     /// Reads the recorded snapshots and holds. Logs a failure and returns an empty record.
-    pub(super) fn read_seen(&self) -> crate::setup::state::Seen {
+    pub(super) fn read_seen(&self) -> crate::setup::state::SeenSnapshots {
         let seen =
             self.folder.as_ref().map(StateFolder::seen).transpose().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the snapshot records in the local state");
@@ -195,7 +196,10 @@ impl Memory {
 
     /// Applies `update` to the recorded snapshots and holds, and writes them if it returns `true`.
     /// Failures are logged.
-    pub(super) fn update_seen(&self, update: impl FnOnce(&mut crate::setup::state::Seen) -> bool) {
+    pub(super) fn update_seen(
+        &self,
+        update: impl FnOnce(&mut crate::setup::state::SeenSnapshots) -> bool,
+    ) {
         let Some(folder) = &self.folder else { return };
         if let Err(error) = folder.change_seen(update) {
             tracing::debug!(%error, "cannot write the snapshot records to the local state");
@@ -232,9 +236,9 @@ impl Memory {
     ) -> Result<Vec<Missing>, Error> {
         let seen = self.read_seen();
         let mut missing = Vec::new();
-        let mut recent = Recent::of(repository, cluster, listing, now);
+        let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
 
-        for snapshot in seen.of(cluster) {
+        for snapshot in seen.for_cluster(cluster) {
             let state = check_snapshot(repository, listing, snapshot).await?;
             let newest = match state {
                 SnapshotState::Unchanged => None,
@@ -263,7 +267,8 @@ fn to_seen_snapshot(
     sha256: Sha256Digest,
     now: DateTime<Utc>,
 ) -> Option<SeenSnapshot> {
-    let has_valid_time = matches!(Taken::captured(&manifest.id, None, now), Taken::At(_));
+    let has_valid_time =
+        matches!(SnapshotTime::captured(&manifest.id, None, now), SnapshotTime::At(_));
     (has_valid_time && manifest.kind == ImageKind::Full).then(|| SeenSnapshot {
         cluster: manifest.cluster.clone(),
         cluster_id: manifest.cluster_id,
@@ -290,7 +295,9 @@ async fn check_snapshot(
         }
         Ok(_) => SnapshotState::Fault(Fault::Changed),
         Err(Error::UnknownSnapshot { .. }) => SnapshotState::Fault(Fault::Gone),
-        Err(error) if error.store_fault().is_some_and(StoreFault::passes) => return Err(error),
+        Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
+            return Err(error);
+        }
         Err(_) => SnapshotState::Fault(Fault::Unusable),
     })
 }
@@ -298,7 +305,7 @@ async fn check_snapshot(
 /// Returns the newest trusted snapshot that was taken from the etcd cluster `cluster_id`, ignoring
 /// imported snapshots.
 async fn find_newest_usable(
-    recent: &mut Recent<'_>,
+    recent: &mut RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>, Error> {
     for _ in 0..MAX_MANIFEST_BATCHES {
@@ -309,7 +316,7 @@ async fn find_newest_usable(
         };
         let newest_id = etcdr_repository::newest::newest(&recent.candidates(), is_eligible)
             .map(|candidate| candidate.id);
-        if newest_id.is_some() || !recent.more().await? {
+        if newest_id.is_some() || !recent.load_next_window().await? {
             return Ok(newest_id);
         }
     }

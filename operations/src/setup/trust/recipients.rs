@@ -11,9 +11,13 @@ use etcdr_repository::InfoSignature;
 
 use crate::setup::state::Pin;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::{Kept, Listed};
+
 /// The repository ID and the recipients listed in a repository's `etcdr.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedRecipients {
     /// The repository URL.
     pub url: String,
     /// The repository ID.
@@ -24,7 +28,7 @@ pub struct Listed {
 
 /// The result of looking up a repository's pinned recipients in the local state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kept {
+pub enum PinState {
     /// This host has no state directory.
     Nowhere,
     /// This host has never used the repository.
@@ -87,7 +91,7 @@ impl Change {
     /// Returns `true` if the recipients or the repository ID have changed, which the user can
     /// accept. A change that affects only the signature is fixed by signing again.
     #[must_use]
-    pub const fn is_of_content(&self) -> bool {
+    pub const fn is_content_change(&self) -> bool {
         !self.added.is_empty() || !self.removed.is_empty() || self.repository_id.is_some()
     }
 }
@@ -126,9 +130,9 @@ pub struct Untrusted(pub String);
 /// configured nor pinned recipients.
 pub fn decide(
     configured: &[String],
-    listed: &Listed,
+    listed: &ListedRecipients,
     signature: &InfoSignature,
-    local_state: &Kept,
+    local_state: &PinState,
     now: DateTime<Utc>,
 ) -> Result<Decision, Untrusted> {
     let use_listed = |anchor, pin| Decision {
@@ -141,7 +145,7 @@ pub fn decide(
 
     if !configured.is_empty() {
         let id = match local_state {
-            Kept::Pin(pin) => &pin.repository_id,
+            PinState::Pin(pin) => &pin.repository_id,
             _ => &listed.repository_id,
         };
         return Ok(Decision {
@@ -165,17 +169,19 @@ pub fn decide(
     };
 
     match (local_state, signature) {
-        (Kept::Pin(pin), _) => Ok(decide_with_pin(pin, listed, signature, &new_pin())),
+        (PinState::Pin(pin), _) => Ok(decide_with_pin(pin, listed, signature, &new_pin())),
         (_, InfoSignature::Bad { reason }) => Err(Untrusted(format!(
             "its signature is invalid ({reason}), and this host has no earlier record of the \
              repository"
         ))),
-        (Kept::Nothing, InfoSignature::Good { .. }) => {
+        (PinState::Nothing, InfoSignature::Good { .. }) => {
             Ok(use_listed(Anchor::Signature, Some(new_pin())))
         }
         (_, InfoSignature::Good { .. }) => Ok(use_listed(Anchor::Signature, None)),
-        (Kept::Nothing, InfoSignature::Absent) => Ok(use_listed(Anchor::FirstUse, Some(new_pin()))),
-        (Kept::Nowhere | Kept::Unreadable(_), InfoSignature::Absent) => {
+        (PinState::Nothing, InfoSignature::Absent) => {
+            Ok(use_listed(Anchor::FirstUse, Some(new_pin())))
+        }
+        (PinState::Nowhere | PinState::Unreadable(_), InfoSignature::Absent) => {
             Ok(use_listed(Anchor::Nothing, None))
         }
     }
@@ -185,7 +191,7 @@ pub fn decide(
 /// changed list is accepted.
 fn decide_with_pin(
     pin: &Pin,
-    listed: &Listed,
+    listed: &ListedRecipients,
     signature: &InfoSignature,
     new_pin: &Pin,
 ) -> Decision {
@@ -201,7 +207,7 @@ fn decide_with_pin(
     match signature {
         // Trust a signed list only if it is newer than the pin and has the same repository ID. An
         // attacker could replay an old list, or the list of another repository.
-        InfoSignature::Good { signed_at } if change.is_of_content() => {
+        InfoSignature::Good { signed_at } if change.is_content_change() => {
             let pin_time = pin.signed_at.unwrap_or(pin.pinned_at);
             if change.repository_id.is_none() && *signed_at > pin_time {
                 return Decision {
@@ -226,11 +232,11 @@ fn decide_with_pin(
             change.signature = Some(format!("is invalid: {reason}"));
             use_pinned(Some(change), None)
         }
-        InfoSignature::Absent => use_pinned(change.is_of_content().then_some(change), None),
+        InfoSignature::Absent => use_pinned(change.is_content_change().then_some(change), None),
     }
 }
 
-fn diff_against_pin(pin: &Pin, listed: &Listed) -> Change {
+fn diff_against_pin(pin: &Pin, listed: &ListedRecipients) -> Change {
     let to_set = |list: &[String]| list.iter().cloned().collect::<BTreeSet<_>>();
     let pinned = to_set(&pin.recipients);
     let current = to_set(&listed.recipients);
@@ -257,8 +263,8 @@ mod tests {
         text.chars().map(String::from).collect()
     }
 
-    fn pin(recipients: &str, signed: Option<i64>) -> Kept {
-        Kept::Pin(Pin {
+    fn pin(recipients: &str, signed: Option<i64>) -> PinState {
+        PinState::Pin(Pin {
             url: "file:///r".to_owned(),
             repository_id: "id".to_owned(),
             recipients: list(recipients),
@@ -268,32 +274,32 @@ mod tests {
         })
     }
 
-    type Case = (&'static str, (&'static str, &'static str), InfoSignature, Kept, &'static str);
+    type Case = (&'static str, (&'static str, &'static str), InfoSignature, PinState, &'static str);
 
     #[test]
     fn recipients_follow_the_precedence_of_configuration_signature_and_pin() {
         use InfoSignature::Absent;
         let good = |second| InfoSignature::Good { signed_at: at(second) };
         let bad = || InfoSignature::Bad { reason: "x".to_owned() };
-        let unreadable = || Kept::Unreadable("x".to_owned());
+        let unreadable = || PinState::Unreadable("x".to_owned());
 
         // Configured recipients, listed recipients and repository ID, signature, local state, and
         // the expected summary.
         let cases: Vec<Case> = vec![
             // The configuration always takes precedence.
-            ("c", ("a", "id"), Absent, Kept::Nowhere, "c Configuration"),
+            ("c", ("a", "id"), Absent, PinState::Nowhere, "c Configuration"),
             ("c", ("ax", "id"), bad(), pin("a", None), "c Configuration"),
-            ("c", ("", "id"), good(200), Kept::Nothing, "c Configuration"),
+            ("c", ("", "id"), good(200), PinState::Nothing, "c Configuration"),
             // There is no pin.
-            ("", ("a", "id"), Absent, Kept::Nothing, "a FirstUse pin:a"),
-            ("", ("", "id"), Absent, Kept::Nothing, " FirstUse pin:"),
-            ("", ("a", "id"), Absent, Kept::Nowhere, "a Nothing"),
+            ("", ("a", "id"), Absent, PinState::Nothing, "a FirstUse pin:a"),
+            ("", ("", "id"), Absent, PinState::Nothing, " FirstUse pin:"),
+            ("", ("a", "id"), Absent, PinState::Nowhere, "a Nothing"),
             ("", ("a", "id"), Absent, unreadable(), "a Nothing"),
-            ("", ("a", "id"), good(50), Kept::Nothing, "a Signature pin:a"),
-            ("", ("a", "id"), good(50), Kept::Nowhere, "a Signature"),
+            ("", ("a", "id"), good(50), PinState::Nothing, "a Signature pin:a"),
+            ("", ("a", "id"), good(50), PinState::Nowhere, "a Signature"),
             ("", ("a", "id"), good(50), unreadable(), "a Signature"),
-            ("", ("a", "id"), bad(), Kept::Nothing, "refused"),
-            ("", ("a", "id"), bad(), Kept::Nowhere, "refused"),
+            ("", ("a", "id"), bad(), PinState::Nothing, "refused"),
+            ("", ("a", "id"), bad(), PinState::Nowhere, "refused"),
             ("", ("a", "id"), bad(), unreadable(), "refused"),
             // The list matches the pin.
             ("", ("a", "id"), Absent, pin("a", None), "a Pin"),
@@ -324,7 +330,7 @@ mod tests {
         for (index, (configured, (recipients, id), signature, local_state, expected)) in
             cases.into_iter().enumerate()
         {
-            let listed = Listed {
+            let listed = ListedRecipients {
                 url: "file:///r".to_owned(),
                 repository_id: id.to_owned(),
                 recipients: list(recipients),
@@ -333,7 +339,7 @@ mod tests {
 
             let actual = result.as_ref().map_or("refused".to_owned(), summarize);
             assert_eq!(actual, expected, "row {index}");
-            if let (Ok(decision), Kept::Pin(pin)) = (&result, &local_state) {
+            if let (Ok(decision), PinState::Pin(pin)) = (&result, &local_state) {
                 assert_eq!(decision.repository_id, pin.repository_id, "row {index}");
             }
         }

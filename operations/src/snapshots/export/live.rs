@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcdr_node::{ConnectOptions, SnapshotStream};
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
-use etcdr_schemas::diagnose::carry;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::{ClusterId, HasNotices as _, MemberId, Notice, NoticeKind, Progress};
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
@@ -70,14 +70,15 @@ pub async fn live(
     progress: &Arc<dyn Progress>,
 ) -> Result<SavedLive, Error> {
     let LiveRequest { endpoints, max_lag, stall_timeout, pace } = request;
-    let source = source::choose(endpoints, max_lag).await?;
-    let health = health::examine(&source).await;
-    let has_quorum = health.lost().is_none();
-    let _watching = has_quorum.then(|| pace.watch(&source.client, &source.options)).flatten();
+    let source = source::choose_member(endpoints, max_lag).await?;
+    let health = health::query_health(&source).await;
+    let has_quorum = health.lost_quorum().is_none();
+    let _watching =
+        has_quorum.then(|| pace.start_latency_monitor(&source.client, &source.options)).flatten();
 
-    pace.opening();
-    let stream = source.open(health.silent, stall_timeout).await?;
-    pace.opened(stream.total());
+    pace.start_timer();
+    let stream = source.open_snapshot_stream(health.is_source_unresponsive, stall_timeout).await?;
+    pace.set_total_bytes(stream.total());
     progress.begin("saving", Some(stream.total()));
 
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -86,20 +87,20 @@ pub async fn live(
         let mut chunks =
             ScanningChunks { receiver, scanner: Some(SnapshotScanner::new()), scanned: None };
         write_chunks(&mut chunks, destination, writer_progress.as_ref())?;
-        chunks.scanned.ok_or_else(|| Error::Io(carry(Interrupted)))
+        chunks.scanned.ok_or_else(|| Error::Io(wrap_in_io_error(Interrupted)))
     });
-    let sent = pace.bound(forward_stream(stream, sender, &pace)).await;
+    let sent = pace.with_time_limit(forward_stream(stream, sender, &pace)).await;
     let written = writer.await?;
     // Report a stream error first, because it is the cause of any truncated file.
     let server_version = sent?;
     let scanned = written?;
 
-    let suspicions = health.suspicions(scanned.facts.revision);
+    let suspicions = health.suspect_reasons(scanned.facts.revision);
     let suspicions = suspicions.into_iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason));
     let empty = scanned.facts.empty_note();
     let saved = SavedLive {
         endpoint: source.client.endpoint().to_owned(),
-        member_id: source.member(),
+        member_id: source.member_id(),
         cluster_id: source.status().map(|status| status.cluster_id),
         server_version,
         warnings: Vec::new(),
@@ -124,7 +125,7 @@ async fn forward_stream(
 ) -> Result<Option<String>, Error> {
     while let Some(chunk) = stream.next().await {
         let chunk = chunk?;
-        pace.taken(chunk.len() as u64).await;
+        pace.throttle(chunk.len() as u64).await;
         if sender.send(Some(chunk)).await.is_err() {
             break;
         }
@@ -152,16 +153,16 @@ impl Iterator for ScanningChunks {
             Some(Some(chunk)) => {
                 let pushed = scanner.push(&chunk);
                 self.scanner = Some(scanner);
-                Some(pushed.map(|()| chunk).map_err(carry))
+                Some(pushed.map(|()| chunk).map_err(wrap_in_io_error))
             }
             Some(None) => match scanner.finish() {
                 Ok(scanned) => {
                     self.scanned = Some(scanned);
                     None
                 }
-                Err(error) => Some(Err(carry(error))),
+                Err(error) => Some(Err(wrap_in_io_error(error))),
             },
-            None => Some(Err(carry(Interrupted))),
+            None => Some(Err(wrap_in_io_error(Interrupted))),
         }
     }
 }
@@ -172,7 +173,7 @@ etcdr_schemas::has_notices!(SavedLive { warnings: Warning, notes: Note });
 mod tests {
     use std::path::Path;
 
-    use etcdr_schemas::Hidden;
+    use etcdr_schemas::NoProgress;
 
     use super::*;
 
@@ -186,7 +187,7 @@ mod tests {
         let scanner = Some(SnapshotScanner::new());
         let mut chunks = ScanningChunks { receiver, scanner, scanned: None };
         let destination = Destination::file(path.to_owned()).unwrap();
-        let written = write_chunks(&mut chunks, destination, &Hidden);
+        let written = write_chunks(&mut chunks, destination, &NoProgress);
         assert_eq!(written.is_ok(), chunks.scanned.is_some());
         (written, path.exists())
     }

@@ -240,7 +240,7 @@ impl DatedFile {
 }
 
 fn is_plausible(time: DateTime<Utc>, now: DateTime<Utc>) -> bool {
-    TakenAt::of_file(Some(time), now) != TakenAt::Unknown
+    TakenAt::from_modification_time(Some(time), now) != TakenAt::Unknown
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@ use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName, unpac
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
-use etcdr_schemas::diagnose::uncarry;
+use etcdr_schemas::diagnose::take_wrapped_error;
 use etcdr_schemas::report::{FileState, VerifyReport};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, HasNotices as _, Notice, Progress};
 use futures_util::StreamExt as _;
 
 use super::identify::classify_truncated;
-use super::{ClusterFiles, Error, FileRepository, FoundFile, MAX_FILES, RECENT};
+use super::{ClusterFiles, Error, FileRepository, FoundFile, MAX_FILES, MAX_RECENT_FILES};
 use crate::setup::settings::Settings;
 use crate::snapshots::verify;
 use crate::support::stop::StopFlag;
@@ -54,7 +54,7 @@ impl FetchedFile {
     /// Returns the path of the plain file, which is valid as long as this value exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        let temporary = self.temporary.as_ref().map(OutFile::now_at);
+        let temporary = self.temporary.as_ref().map(OutFile::current_path);
         temporary.or_else(|| self.file.dated.listed.path.clone()).unwrap_or_default()
     }
 
@@ -94,13 +94,14 @@ impl Fetcher<'_> {
         cluster: &ClusterName,
         name: &SnapshotName,
     ) -> Result<FetchedFile, Error> {
-        let min_complete = if name.is_latest() { RECENT } else { MAX_FILES };
-        self.among(&mut self.repository.look(cluster, min_complete).await?, name).await
+        let min_complete = if name.is_latest() { MAX_RECENT_FILES } else { MAX_FILES };
+        self.fetch_among(&mut self.repository.examine_files(cluster, min_complete).await?, name)
+            .await
     }
 
     /// Fetches the file that `name` refers to among `cluster_files`. A file that turns out to be
     /// incomplete is marked, and the name is resolved again.
-    pub(crate) async fn among(
+    pub(crate) async fn fetch_among(
         &self,
         cluster_files: &mut ClusterFiles,
         name: &SnapshotName,
@@ -121,7 +122,7 @@ impl Fetcher<'_> {
                         .files
                         .iter_mut()
                         .filter(|entry| entry.facts.id == file.facts.id);
-                    entries.for_each(|entry| entry.mark(state, reason.clone()));
+                    entries.for_each(|entry| entry.mark_unusable(state, reason.clone()));
                 }
                 fetched => {
                     return Ok(fetched?.with_notices(cluster_files.choice_notices(name, &file)));
@@ -142,7 +143,7 @@ impl Fetcher<'_> {
                 break;
             }
             match self.fetch(file).await {
-                Err(Error::UnusableFile { state, reason, .. }) => file.mark(state, reason),
+                Err(Error::UnusableFile { state, reason, .. }) => file.mark_unusable(state, reason),
                 _ => break,
             }
         }
@@ -159,7 +160,7 @@ impl Fetcher<'_> {
         let fetched = self.fetch_plain(file).await;
         if self.repository.folder.has_changed(&file.dated.listed).await {
             let reason = "it changed or was deleted during the download".to_owned();
-            return Err(file.unusable(FileState::Incomplete, reason));
+            return Err(file.unusable_error(FileState::Incomplete, reason));
         }
         fetched.map_err(|error| self.attribute_error(file, error))
     }
@@ -220,7 +221,7 @@ impl Fetcher<'_> {
     fn attribute_error(&self, file: &FoundFile, error: Error) -> Error {
         use RepositoryError::{Archive, Damaged, NoIdentity, WrongIdentity};
         let is_truncated = match &error {
-            Error::Repository(error) => unpack::ends_early(error),
+            Error::Repository(error) => unpack::is_truncated(error),
             Error::Engine(EngineError::Length { expected, actual }) => actual < expected,
             _ => false,
         };
@@ -229,19 +230,23 @@ impl Fetcher<'_> {
         match error {
             // age cannot distinguish a truncated chunk from a modified one.
             Error::Repository(Damaged { reason, .. }) if file.facts.form == "age" => {
-                file.unusable(state, reason)
+                file.unusable_error(state, reason)
             }
-            _ if is_truncated => file
-                .unusable(state, format!("it is truncated after {} bytes", file.dated.listed.size)),
+            _ if is_truncated => file.unusable_error(
+                state,
+                format!("it is truncated after {} bytes", file.dated.listed.size),
+            ),
             Error::Repository(NoIdentity { .. } | WrongIdentity { .. }) => {
                 Error::LockedFile(file.facts.name.clone())
             }
             Error::Repository(Archive { reason, .. }) => {
-                file.unusable(FileState::Unreadable, reason)
+                file.unusable_error(FileState::Unreadable, reason)
             }
-            Error::Repository(Damaged { reason, .. }) => file.unusable(FileState::Damaged, reason),
+            Error::Repository(Damaged { reason, .. }) => {
+                file.unusable_error(FileState::Damaged, reason)
+            }
             error if error.exit_code() == ExitCode::Damaged => {
-                file.unusable(FileState::Damaged, error.to_string())
+                file.unusable_error(FileState::Damaged, error.to_string())
             }
             error => error,
         }
@@ -269,8 +274,9 @@ fn unpack_into(
 /// Extracts the repository or engine error that an I/O error wraps, if there is one.
 fn unwrap_io_error(error: std::io::Error) -> Error {
     let to_engine_error =
-        |error| uncarry(error).unwrap_or_else(|source| EngineError::Source { source });
-    uncarry(error).map_or_else(|error| Error::Engine(to_engine_error(error)), Error::Repository)
+        |error| take_wrapped_error(error).unwrap_or_else(|source| EngineError::Source { source });
+    take_wrapped_error(error)
+        .map_or_else(|error| Error::Engine(to_engine_error(error)), Error::Repository)
 }
 
 async fn run_blocking<T: Send + 'static>(

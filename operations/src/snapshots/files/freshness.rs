@@ -20,7 +20,7 @@ use etcdr_schemas::{MemberId, Notice, NoticeKind, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::series::stopped_series;
-use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile, RECENT, names};
+use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile, MAX_RECENT_FILES, names};
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
@@ -89,9 +89,10 @@ impl<'a> FreshnessCheck<'a> {
     /// Creates a check, and loads the cached revisions of the cluster.
     pub(crate) fn new(fetcher: Fetcher<'a>, cluster_files: &ClusterFiles) -> Self {
         let state_dir = fetcher.settings.state().ok().flatten();
-        let cache_file = state_dir
-            .map(|state_dir| state_dir.file(&format!("revisions/{}.json", cluster_files.cluster)));
-        let cache = cache_file.as_ref().and_then(|file| state::read(file).ok().flatten());
+        let cache_file = state_dir.map(|state_dir| {
+            state_dir.path_of(&format!("revisions/{}.json", cluster_files.cluster))
+        });
+        let cache = cache_file.as_ref().and_then(|file| state::read_json(file).ok().flatten());
         Self { fetcher, cache_file, cache: cache.unwrap_or_default() }
     }
 
@@ -109,7 +110,9 @@ impl<'a> FreshnessCheck<'a> {
 
         // Only the cache file is limited. Older entries stay in memory for this check.
         let newest: Vec<_> = self.cache.iter().take(MAX_CACHED_REVISIONS).collect();
-        if let Some(Err(error)) = self.cache_file.as_ref().map(|file| state::write(file, &newest)) {
+        if let Some(Err(error)) =
+            self.cache_file.as_ref().map(|file| state::write_json(file, &newest))
+        {
             tracing::debug!(%error, "cannot cache the revisions of the files");
         }
     }
@@ -132,7 +135,7 @@ impl<'a> FreshnessCheck<'a> {
 
         let Some(newest) = usable.first() else { return notices };
         let mut seen_series = BTreeSet::new();
-        for (position, file) in usable.iter().enumerate().take(RECENT) {
+        for (position, file) in usable.iter().enumerate().take(MAX_RECENT_FILES) {
             let series = file.dated.series.as_deref();
             let is_active = newest.facts.id.time() - file.facts.id.time() <= max_age
                 && series.is_some_and(|series| !names::is_manual(series));
@@ -175,7 +178,7 @@ impl<'a> FreshnessCheck<'a> {
             |entry: &&FileRevision| entry.name == newest.name && entry.modified < newest.modified;
         let mut history: Vec<_> = self.cache.iter().filter(is_overwritten).cloned().collect();
 
-        for other in earlier.iter().take(RECENT) {
+        for other in earlier.iter().take(MAX_RECENT_FILES) {
             if history.last().is_some_and(|last| last.revision != newest.revision) {
                 break;
             }

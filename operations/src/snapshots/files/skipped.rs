@@ -9,7 +9,7 @@ use etcdr_schemas::{Notice, NoticeKind};
 
 use super::dating::DatedFile;
 use super::identify::classify_truncated;
-use super::{ClusterFiles, FoundFile, RECENT};
+use super::{ClusterFiles, FoundFile, MAX_RECENT_FILES};
 
 /// An object that is neither recognized as a snapshot nor known to be something else.
 #[derive(Debug, Clone)]
@@ -37,14 +37,15 @@ impl ClusterFiles {
     #[must_use]
     pub fn skipped_notices(&self, now: DateTime<Utc>) -> Vec<Notice> {
         let is_unfinished = |file: &&FoundFile| file.facts.state == FileState::Incomplete;
-        let unfinished = self.files.iter().take_while(is_unfinished).take(RECENT).map(|file| {
-            let name = &file.facts.name;
-            if classify_truncated(&file.dated.listed, now) == FileState::Incomplete {
-                NoticeKind::ExternalNotExamined.with(format!("{name} is still being written"))
-            } else {
-                NoticeKind::ExternalSkipped.with(format!("{name} was never completed"))
-            }
-        });
+        let unfinished =
+            self.files.iter().take_while(is_unfinished).take(MAX_RECENT_FILES).map(|file| {
+                let name = &file.facts.name;
+                if classify_truncated(&file.dated.listed, now) == FileState::Incomplete {
+                    NoticeKind::ExternalNotExamined.with(format!("{name} is still being written"))
+                } else {
+                    NoticeKind::ExternalSkipped.with(format!("{name} was never completed"))
+                }
+            });
         unfinished.chain(self.unrecognized_notices(self.complete().next(), None)).collect()
     }
 
@@ -56,7 +57,7 @@ impl ClusterFiles {
     ) -> Vec<Notice> {
         let newer = self.files.iter().take_while(|file| file.facts.id != chosen.facts.id);
         let in_range = newer.filter(|file| until.is_none() || file.facts.taken_at <= until);
-        let errors = in_range.filter_map(|file| file.check().err()).take(RECENT);
+        let errors = in_range.filter_map(|file| file.check().err()).take(MAX_RECENT_FILES);
         errors.map(|error| NoticeKind::ExternalSkipped.with(error.to_string())).collect()
     }
 

@@ -7,7 +7,7 @@ use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::inspect::{self as engine, Options};
 use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyReport};
-use etcdr_schemas::{ClusterId, Hidden, Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::{ClusterId, NoProgress, Notice, NoticeKind, Progress, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::local::{PlainFile, database_path, wal_notices};
@@ -84,7 +84,7 @@ impl Resolver<'_> {
                 Ok(report)
             }
             Source::PointInTime(_, mut built) => {
-                built.written.seal().await?;
+                built.written.append_checksum().await?;
                 let report = self.verify_file(&built.written.path(), options, new_file, stop).await;
                 Ok(VerifyReport { subject: built.found.name.to_string(), ..report? })
             }
@@ -149,7 +149,7 @@ impl Resolver<'_> {
                 .await
             }
             Source::PointInTime(_, mut built) => {
-                built.written.seal().await?;
+                built.written.append_checksum().await?;
                 self.inspect_file(built.written.path(), built.found.name.to_string(), options).await
             }
             Source::External(fetched) => {
@@ -286,7 +286,7 @@ fn has_unreadable_base(error: &Error) -> bool {
 
 /// Verifies a plain snapshot file against the checksum at its end, if it has one.
 async fn verify_checksum(path: &Path, name: &str, notices: &mut Vec<Notice>) -> Result<(), Error> {
-    let hidden: Arc<dyn Progress> = Arc::new(Hidden);
+    let hidden: Arc<dyn Progress> = Arc::new(NoProgress);
     let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
 
     let findings = report.findings.into_iter().map(|finding| finding.message);

@@ -7,7 +7,7 @@ use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir;
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_restore_engine::restore::{Unapplied, unapplied_entries};
+use etcdr_restore_engine::restore::{UnappliedEntries, unapplied_entries};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 use tokio::task::spawn_blocking;
@@ -50,7 +50,7 @@ impl PlainFile {
     pub(super) fn path(&self) -> PathBuf {
         match self {
             Self::Original(path) => path.clone(),
-            Self::Unpacked(file) => file.now_at(),
+            Self::Unpacked(file) => file.current_path(),
         }
     }
 }
@@ -78,7 +78,7 @@ pub(crate) fn wal_notices(path: &Path) -> Vec<Notice> {
     let Some(member) = member.filter(|member| path.is_dir() || member.join("wal").exists()) else {
         return Vec::new();
     };
-    let Some(Unapplied { requests, damage }) = unapplied_entries(&database) else {
+    let Some(UnappliedEntries { requests, damage }) = unapplied_entries(&database) else {
         return Vec::new();
     };
 

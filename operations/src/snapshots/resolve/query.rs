@@ -66,7 +66,7 @@ impl<'a> Query<'a> {
     /// Creates a query. With `snapshot_only`, the change archive is ignored.
     #[must_use]
     pub fn new(name: &'a SnapshotName, snapshot_only: bool) -> Self {
-        let point_in_time = MomentName::of(name).filter(|_| !snapshot_only);
+        let point_in_time = MomentName::from_snapshot_name(name).filter(|_| !snapshot_only);
         Self { name, point_in_time, cluster_id: name.cluster_id() }
     }
 
@@ -96,10 +96,10 @@ impl<'a> Query<'a> {
         {
             // Ignore a corrupt base snapshot here. The code that reads it reports the error.
             notices.extend(base_warnings(finder, &recovery_point).await.unwrap_or_default());
-            notices.extend(recovery_point.set_back_warning());
+            notices.extend(recovery_point.rollback_warning());
             return Ok(Stored::PointInTime(recovery_point));
         }
-        self.snapshot(finder, notices).await.map(Stored::Snapshot)
+        self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
     }
 
     /// Resolves the name like [`Self::find`], and also builds the database of a point in time.
@@ -122,11 +122,11 @@ impl<'a> Query<'a> {
             notices.extend(built.notices());
             return Ok(Stored::PointInTime(built));
         }
-        self.snapshot(finder, notices).await.map(Stored::Snapshot)
+        self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
     }
 
     /// Resolves the name to a snapshot.
-    pub(crate) async fn snapshot(
+    pub(crate) async fn resolve_snapshot(
         &self,
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
@@ -148,13 +148,13 @@ impl<'a> Query<'a> {
         let Some(manifest) = &snapshot.manifest else { return Ok(snapshot) };
 
         let anomalies =
-            anomalies::of(finder.repository, &snapshot.listing, manifest, finder.now).await;
+            anomalies::detect(finder.repository, &snapshot.listing, manifest, finder.now).await;
         notices.extend(anomalies.iter().map(Anomaly::notice));
         if anomalies.is_empty() && name.is_latest() {
             // Ignore errors, because a faulty change archive does not make the snapshot unusable.
             let archive = Finder { memory: None, ..*finder };
             let newest = archive.find(MomentName::Now, None).await.ok().flatten();
-            notices.extend(newest.and_then(|newest| newest.set_back_warning()));
+            notices.extend(newest.and_then(|newest| newest.rollback_warning()));
         }
         Ok(snapshot)
     }
@@ -195,15 +195,15 @@ pub(crate) async fn base_warnings(
     let listing = repository.list(cluster).await?;
     let base = repository.manifest(cluster, &point.base).await?.manifest;
 
-    let anomalies = anomalies::of(repository, &listing, &base, now).await;
+    let anomalies = anomalies::detect(repository, &listing, &base, now).await;
     let warnings = anomalies.iter().filter_map(|anomaly| match anomaly {
-        Anomaly::BeganAnew { .. } => Some(anomaly.notice()),
+        Anomaly::StartedEmpty { .. } => Some(anomaly.notice()),
         Anomaly::Suspect(reason) => Some(
             NoticeKind::SnapshotSuspect
                 .with(format!("the base snapshot {} is suspect: {reason}", base.id)),
         ),
         // The change archive reports a rollback more precisely.
-        Anomaly::WentBack { .. } => None,
+        Anomaly::RevisionDecreased { .. } => None,
     });
     Ok(warnings.collect())
 }
@@ -215,7 +215,7 @@ fn describe_point_in_time(
 ) -> Vec<Notice> {
     let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S%.3f UTC");
     let time_suffix = found.at.map(|time| format!(", {}", format_time(time))).unwrap_or_default();
-    let changes = if found.is_cut_back() {
+    let changes = if found.uses_later_snapshot() {
         ", which was taken later".to_owned()
     } else {
         let count = found.segments();

@@ -110,7 +110,7 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
                 matches.push(SecondaryMatch { name, is_copy_target, best_match });
             }
             Err(error) if has_no_match(&error) => {}
-            Err(error) => selection.notices.push(secondaries::not_considered(&name, &error)),
+            Err(error) => selection.notices.push(secondaries::unreachable_notice(&name, &error)),
         }
     }
 
@@ -132,7 +132,7 @@ pub(crate) async fn select(settings: &Settings, query: Query<'_>, now: DateTime<
     }
     if let Some(SecondaryMatch { name, .. }) = choice.secondary {
         let unavailable = matches!(primary, PrimaryResult::Unavailable);
-        let unavailable = unavailable.then(|| config.repository.called());
+        let unavailable = unavailable.then(|| config.repository.display_name());
         selection.notices.push(selected_notice(query.name, name, unavailable));
         selection.secondary = Some(name.clone());
     }
@@ -324,7 +324,8 @@ impl Probe<'_> {
         };
 
         let manifest = repository.manifest(cluster, &id).await?.manifest;
-        let snapshot = Candidate::of(&manifest, listing.stored_at.get(&id).copied(), now);
+        let snapshot =
+            Candidate::from_manifest(&manifest, listing.stored_at.get(&id).copied(), now);
         let snapshot_match = Match::from_snapshot(snapshot, recent);
         Ok(match point {
             Some(point) => Match {
@@ -340,7 +341,7 @@ impl Probe<'_> {
 
 #[cfg(test)]
 mod tests {
-    use etcdr_repository::{Proof, Taken};
+    use etcdr_repository::{SnapshotTime, VerificationStatus};
     use etcdr_schemas::SnapshotId;
 
     use super::*;
@@ -349,11 +350,11 @@ mod tests {
         let time = DateTime::from_timestamp(second, 0).unwrap();
         Candidate {
             id: SnapshotId::new(time, Revision(revision), 0),
-            taken: Taken::At(time),
+            taken: SnapshotTime::At(time),
             cluster_id: Some(ClusterId(1)),
             imported: false,
             stored_size: 1,
-            proof: Proof::ReadBack,
+            proof: VerificationStatus::ReadBack,
         }
     }
 

@@ -19,8 +19,8 @@ const MAX_RECORDED_SNAPSHOTS: usize = 2000;
 /// Returns the snapshots that passed verification at level `object` or higher on this host. Returns
 /// an empty set if the record cannot be read.
 #[must_use]
-pub fn found_good(settings: &Settings) -> BTreeSet<SnapshotId> {
-    let read = record_path(settings).map(|path| state::read(&path)).transpose();
+pub fn verified_snapshots(settings: &Settings) -> BTreeSet<SnapshotId> {
+    let read = record_path(settings).map(|path| state::read_json(&path)).transpose();
     let verified = read.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot read earlier verification results");
         None
@@ -33,7 +33,7 @@ pub fn found_good(settings: &Settings) -> BTreeSet<SnapshotId> {
 pub fn remember(settings: &Settings, id: &SnapshotId, report: &VerifyReport) {
     let Some(path) = record_path(settings) else { return };
 
-    let mut verified = found_good(settings);
+    let mut verified = verified_snapshots(settings);
     let changed = match report.ok {
         true if report.level < Level::Object => false,
         true => verified.insert(*id),
@@ -43,7 +43,7 @@ pub fn remember(settings: &Settings, id: &SnapshotId, report: &VerifyReport) {
         verified.pop_first();
     }
 
-    let written = if changed { state::write(&path, &verified) } else { io::Result::Ok(()) };
+    let written = if changed { state::write_json(&path, &verified) } else { io::Result::Ok(()) };
     if let Err(error) = written {
         tracing::debug!(%error, "cannot save the verification result");
     }

@@ -8,7 +8,7 @@
 //! matches: in both occurrences of a repeated hour, and not at all in a skipped hour.
 
 use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, Utc};
-use etcdr_schemas::units::{Shown, Zone};
+use etcdr_schemas::units::{LocalTimeMapping, Zone};
 
 use super::{CronFields, ScheduleError};
 
@@ -139,10 +139,10 @@ enum Occurrence {
 
 /// Converts a local time to UTC. Returns `None` if the time has no such occurrence.
 fn to_utc(zone: &Zone, time: NaiveDateTime, occurrence: Occurrence) -> Option<DateTime<Utc>> {
-    match (zone.moments(time)?, occurrence) {
-        (Shown::Twice(_, second), Occurrence::Second) => Some(second),
-        (_, Occurrence::Second) | (Shown::Never(_), Occurrence::First) => None,
-        (Shown::Once(first) | Shown::Twice(first, _), _) => Some(first),
-        (Shown::Never(gap_end), Occurrence::FirstOrAfterGap) => Some(gap_end),
+    match (zone.resolve_local_time(time)?, occurrence) {
+        (LocalTimeMapping::Twice(_, second), Occurrence::Second) => Some(second),
+        (_, Occurrence::Second) | (LocalTimeMapping::Never(_), Occurrence::First) => None,
+        (LocalTimeMapping::Once(first) | LocalTimeMapping::Twice(first, _), _) => Some(first),
+        (LocalTimeMapping::Never(gap_end), Occurrence::FirstOrAfterGap) => Some(gap_end),
     }
 }

@@ -15,33 +15,39 @@ use super::Store;
 
 /// The way in which an operation fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum FailureMode {
     /// The operation fails as with HTTP 403.
-    Denied,
+    PermissionDenied,
     /// The operation fails as with HTTP 404.
-    Missing,
+    NotFound,
     /// The operation is not performed, and fails as with HTTP 500.
-    Broken,
+    ServerError,
     /// The operation is performed, but the caller receives an error as with HTTP 500.
-    Lost,
+    ResponseLost,
     /// The operation fails with `ENOSPC`.
-    Full,
+    DiskFull,
     /// The operation succeeds after a delay.
     Slow,
 }
 
-impl How {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Denied, Self::Missing, Self::Broken, Self::Lost, Self::Full, Self::Slow];
+impl FailureMode {
+    pub(crate) const ALL: [Self; 6] = [
+        Self::PermissionDenied,
+        Self::NotFound,
+        Self::ServerError,
+        Self::ResponseLost,
+        Self::DiskFull,
+        Self::Slow,
+    ];
 
     fn error(self, path: &Path) -> Error {
         let source = || "refused by the test".into();
         let path = path.to_string();
         let disk_full = io::Error::from(io::ErrorKind::StorageFull);
         match self {
-            Self::Denied => Error::PermissionDenied { path, source: source() },
-            Self::Missing => Error::NotFound { path, source: source() },
-            Self::Full => Error::Generic { store: "test", source: disk_full.into() },
+            Self::PermissionDenied => Error::PermissionDenied { path, source: source() },
+            Self::NotFound => Error::NotFound { path, source: source() },
+            Self::DiskFull => Error::Generic { store: "test", source: disk_full.into() },
             _ => Error::Generic { store: "test", source: source() },
         }
     }
@@ -52,7 +58,7 @@ impl How {
 pub(crate) struct Fault {
     pub(crate) from: u64,
     pub(crate) to: u64,
-    pub(crate) how: How,
+    pub(crate) mode: FailureMode,
 }
 
 /// The state shared by all clones of a [`FaultStore`].
@@ -79,18 +85,18 @@ impl FaultStore {
     }
 
     /// Sets or clears the fault, and restarts the numbering of operations at 0.
-    pub(crate) fn set(&self, fault: Option<Fault>) {
+    pub(crate) fn set_fault(&self, fault: Option<Fault>) {
         *self.state.fault.lock().unwrap() = fault;
         self.state.operations.store(0, Ordering::SeqCst);
     }
 
     /// Corrupts the byte at `offset` in every read of snapshot data. `None` stops the corruption.
-    pub(crate) fn flip(&self, offset: Option<u64>) {
+    pub(crate) fn flip_bit_on_read(&self, offset: Option<u64>) {
         *self.state.flip_offset.lock().unwrap() = offset;
     }
 
     /// Returns the number of operations since the fault was last set.
-    pub(crate) fn operations(&self) -> u64 {
+    pub(crate) fn operation_count(&self) -> u64 {
         self.state.operations.load(Ordering::SeqCst)
     }
 
@@ -107,10 +113,10 @@ impl FaultStore {
     }
 
     /// Counts an operation and returns the failure to inject into it, if any.
-    fn next_failure(&self) -> Option<How> {
+    fn next_failure(&self) -> Option<FailureMode> {
         let number = self.state.operations.fetch_add(1, Ordering::SeqCst);
         let fault = *self.state.fault.lock().unwrap();
-        fault.filter(|fault| (fault.from..fault.to).contains(&number)).map(|fault| fault.how)
+        fault.filter(|fault| (fault.from..fault.to).contains(&number)).map(|fault| fault.mode)
     }
 
     async fn run_operation<T>(
@@ -120,13 +126,13 @@ impl FaultStore {
     ) -> Result<T> {
         match self.next_failure() {
             None => operation.await,
-            Some(How::Slow) => {
+            Some(FailureMode::Slow) => {
                 tokio::time::sleep(Duration::from_millis(30)).await;
                 operation.await
             }
-            Some(How::Lost) => {
+            Some(FailureMode::ResponseLost) => {
                 let _ = operation.await;
-                Err(How::Lost.error(path))
+                Err(FailureMode::ResponseLost.error(path))
             }
             Some(mode) => Err(mode.error(path)),
         }
@@ -199,7 +205,7 @@ impl ObjectStore for FaultStore {
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         match self.next_failure() {
-            Some(How::Slow) | None => self.inner.list(prefix),
+            Some(FailureMode::Slow) | None => self.inner.list(prefix),
             Some(mode) => {
                 let error = mode.error(&prefix.cloned().unwrap_or_default());
                 futures_util::stream::once(async move { Err(error) }).boxed()

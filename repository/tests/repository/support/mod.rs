@@ -13,8 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use chrono::{DateTime, TimeZone, Utc};
 use etcdr_repository::{
-    Identities, Location, Patience, Recipients, Repository, SealOptions, SealedImage, SigningKey,
-    keys,
+    Identities, Location, Recipients, Repository, RetryPolicy, SealOptions, SealedImage,
+    SigningKey, keys,
 };
 use etcdr_schemas::hold::Hold;
 use etcdr_schemas::manifest::{FORMAT, ImageKind, Manifest, Source};
@@ -24,19 +24,19 @@ use object_store::ObjectStore;
 
 /// Returns a retry policy that allows about a dozen attempts but is short enough for tests of
 /// permanent failures.
-pub(crate) fn patience() -> Patience {
-    Patience::new(Duration::from_millis(1), Duration::from_millis(60))
+pub(crate) fn test_retry_policy() -> RetryPolicy {
+    RetryPolicy::new(Duration::from_millis(1), Duration::from_millis(60))
 }
 
 pub(crate) type Store = Arc<dyn ObjectStore>;
 
 /// An age key pair generated for one test.
-pub(crate) struct Keys {
+pub(crate) struct AgeKeys {
     pub(crate) recipients: Recipients,
     pub(crate) identities: Identities,
 }
 
-impl Keys {
+impl AgeKeys {
     pub(crate) fn new() -> Self {
         let pair = keys::generate();
         Self {
@@ -47,11 +47,11 @@ impl Keys {
 }
 
 /// Returns the contents of `etcdr.json` for a repository that encrypts to `keys`.
-pub(crate) fn info(keys: &Keys) -> RepositoryInfo {
+pub(crate) fn test_repository_info(keys: &AgeKeys) -> RepositoryInfo {
     RepositoryInfo {
         format: 1,
         repository_id: "0123456789abcdef0123456789abcdef".to_owned(),
-        created_at: time(0),
+        created_at: time_at_hour(0),
         recipients: keys.recipients.texts().to_vec(),
         unencrypted: false,
         conditional_writes: None,
@@ -60,22 +60,24 @@ pub(crate) fn info(keys: &Keys) -> RepositoryInfo {
 }
 
 /// Initializes a repository in `store` that encrypts to `keys`.
-pub(crate) async fn init(store: Store, keys: &Keys) -> Repository {
-    Repository::init_on(store, &Location::memory(), patience(), info(keys)).await.unwrap()
+pub(crate) async fn init_test_repository(store: Store, keys: &AgeKeys) -> Repository {
+    Repository::init_on(store, &Location::memory(), test_retry_policy(), test_repository_info(keys))
+        .await
+        .unwrap()
 }
 
 /// Returns the time `hour` hours after a fixed start time.
-pub(crate) fn time(hour: u32) -> DateTime<Utc> {
+pub(crate) fn time_at_hour(hour: u32) -> DateTime<Utc> {
     Utc.with_ymd_and_hms(2026, 11, 22, 0, 0, 0).unwrap() + chrono::Duration::hours(hour.into())
 }
 
 /// Returns the ID of the test snapshot taken at `hour`. Its revision is `1000 + hour`.
-pub(crate) fn id(hour: u32) -> SnapshotId {
-    SnapshotId::new(time(hour), Revision(1000 + i64::from(hour)), hour)
+pub(crate) fn id_at_hour(hour: u32) -> SnapshotId {
+    SnapshotId::new(time_at_hour(hour), Revision(1000 + i64::from(hour)), hour)
 }
 
 /// Returns `size` pseudorandom bytes, which do not compress.
-pub(crate) fn noise(size: usize, seed: u32) -> Vec<u8> {
+pub(crate) fn incompressible_bytes(size: usize, seed: u32) -> Vec<u8> {
     let mut state = u64::from(seed).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut bytes = Vec::with_capacity(size + 8);
     while bytes.len() < size {
@@ -89,7 +91,7 @@ pub(crate) fn noise(size: usize, seed: u32) -> Vec<u8> {
 }
 
 /// Returns `size` bytes of Kubernetes-like keys, which compress well.
-pub(crate) fn text(size: usize) -> Vec<u8> {
+pub(crate) fn compressible_bytes(size: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(size + 64);
     for n in 0u64.. {
         if bytes.len() >= size {
@@ -110,7 +112,7 @@ pub(crate) async fn save(
     signer: Option<&SigningKey>,
 ) -> etcdr_repository::Result<Manifest> {
     let cluster = ClusterName::default();
-    let id = id(hour);
+    let id = id_at_hour(hour);
     let hasher = RunningSha256::new();
 
     let mut upload = repository.begin_image(&cluster, options, id.time(), hour, hasher).await?;
@@ -129,16 +131,16 @@ pub(crate) async fn save(
     };
 
     let image = verified.describe(Sha256Digest::of(data));
-    Ok(repository.commit(manifest(&id, data, image), signer).await?.manifest)
+    Ok(repository.commit(test_manifest(&id, data, image), signer).await?.manifest)
 }
 
 /// Returns a hold without an expiry time for the snapshot taken at `hour`.
-pub(crate) fn hold(hour: u32) -> Hold {
+pub(crate) fn test_hold(hour: u32) -> Hold {
     Hold {
-        snapshot: id(hour),
+        snapshot: id_at_hour(hour),
         reason: "a test".to_owned(),
         by: None,
-        created_at: time(2),
+        created_at: time_at_hour(2),
         expires_at: None,
         stream: None,
         holders: Vec::new(),
@@ -148,7 +150,7 @@ pub(crate) fn hold(hour: u32) -> Hold {
 }
 
 /// Returns a minimal manifest for a full snapshot of `data`.
-pub(crate) fn manifest(
+pub(crate) fn test_manifest(
     id: &SnapshotId,
     data: &[u8],
     image: etcdr_schemas::manifest::Image,
@@ -188,13 +190,13 @@ pub(crate) fn manifest(
 }
 
 /// Returns options that compress quickly and encrypt to `keys`.
-pub(crate) fn options(keys: &Keys) -> SealOptions {
+pub(crate) fn test_seal_options(keys: &AgeKeys) -> SealOptions {
     SealOptions { level: 1, workers: 2, ..SealOptions::new(Some(keys.recipients.clone())) }
 }
 
 /// Reads the snapshot data sequentially. Returns the bytes read and the message of the error that
 /// stopped the read, if any.
-pub(crate) async fn drain(image: &SealedImage) -> (Vec<u8>, Option<String>) {
+pub(crate) async fn read_image_to_end(image: &SealedImage) -> (Vec<u8>, Option<String>) {
     let chunks = image.chunks();
     let read_all = move || {
         let mut bytes = Vec::new();
@@ -210,7 +212,7 @@ pub(crate) async fn drain(image: &SealedImage) -> (Vec<u8>, Option<String>) {
 }
 
 /// Returns the sorted keys of all objects in `store`.
-pub(crate) async fn keys_in(store: &dyn ObjectStore) -> Vec<String> {
+pub(crate) async fn list_object_keys(store: &dyn ObjectStore) -> Vec<String> {
     use futures_util::TryStreamExt;
 
     let objects: Vec<_> = store.list(None).try_collect().await.unwrap();

@@ -30,19 +30,19 @@ struct Rejection {
 
 /// An access hook that counts all S3 requests and rejects selected ones.
 #[derive(Clone, Default)]
-pub(crate) struct Refusals {
+pub(crate) struct RequestInterceptor {
     rejections: Arc<Mutex<Vec<Rejection>>>,
     request_counts: Arc<Mutex<BTreeMap<String, usize>>>,
 }
 
-impl Refusals {
+impl RequestInterceptor {
     /// Rejects the next `times` requests for `operation` with the S3 error `code`.
-    pub(crate) fn refuse(&self, operation: &'static str, code: &'static str, times: usize) {
-        self.refuse_at("", operation, code, times);
+    pub(crate) fn reject(&self, operation: &'static str, code: &'static str, times: usize) {
+        self.reject_matching_keys("", operation, code, times);
     }
 
     /// Rejects the next `times` requests for `operation` whose object key contains `key_substring`.
-    pub(crate) fn refuse_at(
+    pub(crate) fn reject_matching_keys(
         &self,
         key_substring: &'static str,
         operation: &'static str,
@@ -54,7 +54,7 @@ impl Refusals {
     }
 
     /// Returns the number of requests per operation since the previous call.
-    pub(crate) fn counted(&self) -> BTreeMap<String, usize> {
+    pub(crate) fn take_request_counts(&self) -> BTreeMap<String, usize> {
         std::mem::take(&mut *self.request_counts.lock().unwrap())
     }
 
@@ -65,7 +65,7 @@ impl Refusals {
 }
 
 #[async_trait::async_trait]
-impl S3Access for Refusals {
+impl S3Access for RequestInterceptor {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let name = context.s3_op().name();
         *self.request_counts.lock().unwrap().entry(name.to_owned()).or_default() += 1;
@@ -187,7 +187,7 @@ impl_s3_with_forwarding! {
 
 /// A running S3 server with one bucket, named `bucket`. Dropping it stops the listener.
 pub(crate) struct S3Server {
-    pub(crate) refusals: Refusals,
+    pub(crate) interceptor: RequestInterceptor,
     pub(crate) endpoint: String,
     root: TempDir,
     task: JoinHandle<()>,
@@ -198,7 +198,7 @@ impl S3Server {
         let root = TempDir::new().unwrap();
         std::fs::create_dir(root.path().join("bucket")).unwrap();
 
-        let refusals = Refusals::default();
+        let refusals = RequestInterceptor::default();
         let inner = s3s_fs::FileSystem::new(root.path()).unwrap();
         let mut service = S3ServiceBuilder::new(UploadTracker {
             inner,
@@ -220,7 +220,7 @@ impl S3Server {
                 });
             }
         });
-        Self { refusals, endpoint, root, task }
+        Self { interceptor: refusals, endpoint, root, task }
     }
 
     /// Returns options that connect to this server and give up retrying quickly.
@@ -247,12 +247,12 @@ impl S3Server {
     }
 
     /// Returns the bucket's directory, which contains one file per object.
-    pub(crate) fn bucket(&self) -> PathBuf {
+    pub(crate) fn bucket_dir(&self) -> PathBuf {
         self.root.path().join("bucket")
     }
 
     /// Returns the files of multipart uploads that were neither completed nor aborted.
-    pub(crate) fn leftovers(&self) -> Vec<PathBuf> {
+    pub(crate) fn incomplete_upload_files(&self) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.root.path()).unwrap();
         let paths = entries.map(|entry| entry.unwrap().path());
         paths.filter(|path| path.to_string_lossy().contains(".upload")).collect()

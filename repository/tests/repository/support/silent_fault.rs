@@ -11,28 +11,29 @@ use object_store::*;
 
 /// A fault that the storage backend hides by reporting success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lie {
+pub(crate) enum SilentFault {
     /// Nothing is written.
-    Swallow,
+    DropWrite,
     /// Only the first half of the object is written.
-    Truncate,
+    TruncateWrite,
     /// One bit of the object is flipped.
-    Flip,
+    FlipBit,
     /// Nothing is deleted.
-    Keep,
+    IgnoreDelete,
 }
 
-impl Lie {
-    pub(crate) const OF_WRITES: [Self; 3] = [Self::Swallow, Self::Truncate, Self::Flip];
+impl SilentFault {
+    pub(crate) const WRITE_FAULTS: [Self; 3] =
+        [Self::DropWrite, Self::TruncateWrite, Self::FlipBit];
 
     /// Returns the payload that is actually stored, or `None` if the write is dropped.
     fn corrupt_payload(self, body: &PutPayload) -> Option<PutPayload> {
         let mut bytes: Vec<u8> = body.iter().flatten().copied().collect();
         match self {
-            Self::Swallow => return None,
-            Self::Truncate => bytes.truncate(bytes.len() / 2),
-            Self::Flip => *bytes.last_mut().unwrap() ^= 1,
-            Self::Keep => {}
+            Self::DropWrite => return None,
+            Self::TruncateWrite => bytes.truncate(bytes.len() / 2),
+            Self::FlipBit => *bytes.last_mut().unwrap() ^= 1,
+            Self::IgnoreDelete => {}
         }
         Some(bytes.into())
     }
@@ -42,32 +43,41 @@ impl Lie {
 #[derive(Debug, Default)]
 struct Injection {
     /// The fault, followed by a substring and a suffix that select the affected object keys.
-    rule: Option<(Lie, &'static str, &'static str)>,
+    rule: Option<(SilentFault, &'static str, &'static str)>,
     hits: usize,
 }
 
 /// An in-memory object store that silently drops or corrupts selected operations.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct LyingStore {
+pub(crate) struct SilentFaultStore {
     /// The underlying store, which gives access to the objects without faults.
     pub(crate) inner: Arc<InMemory>,
     injection: Arc<Mutex<Injection>>,
 }
 
-impl LyingStore {
+impl SilentFaultStore {
     /// Applies `fault` to all object keys that contain `substring` and end with `suffix`.
-    pub(crate) fn lie(&self, fault: Lie, substring: &'static str, suffix: &'static str) {
+    pub(crate) fn inject_fault(
+        &self,
+        fault: SilentFault,
+        substring: &'static str,
+        suffix: &'static str,
+    ) {
         *self.injection.lock().unwrap() =
             Injection { rule: Some((fault, substring, suffix)), hits: 0 };
     }
 
     /// Removes the fault and returns the number of operations that it affected.
-    pub(crate) fn repent(&self) -> usize {
+    pub(crate) fn clear_fault(&self) -> usize {
         std::mem::take(&mut *self.injection.lock().unwrap()).hits
     }
 
     /// Returns the active fault and counts a hit, if the fault applies to this operation on `path`.
-    fn trigger_fault(&self, path: &Path, is_relevant: impl Fn(Lie) -> bool) -> Option<Lie> {
+    fn trigger_fault(
+        &self,
+        path: &Path,
+        is_relevant: impl Fn(SilentFault) -> bool,
+    ) -> Option<SilentFault> {
         let mut injection = self.injection.lock().unwrap();
         let (fault, substring, suffix) = injection.rule?;
         let key = path.as_ref();
@@ -77,18 +87,18 @@ impl LyingStore {
     }
 }
 
-impl fmt::Display for LyingStore {
+impl fmt::Display for SilentFaultStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("LyingStore")
     }
 }
 
-fn affects_writes(fault: Lie) -> bool {
-    Lie::OF_WRITES.contains(&fault)
+fn affects_writes(fault: SilentFault) -> bool {
+    SilentFault::WRITE_FAULTS.contains(&fault)
 }
 
 #[async_trait::async_trait]
-impl ObjectStore for LyingStore {
+impl ObjectStore for SilentFaultStore {
     async fn put_opts(&self, path: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
         let body = match self.trigger_fault(path, affects_writes) {
             None => body,
@@ -127,7 +137,10 @@ impl ObjectStore for LyingStore {
             let store = store.clone();
             async move {
                 let location = location?;
-                if store.trigger_fault(&location, |fault| fault == Lie::Keep).is_none() {
+                if store
+                    .trigger_fault(&location, |fault| fault == SilentFault::IgnoreDelete)
+                    .is_none()
+                {
                     store.inner.delete(&location).await?;
                 }
                 Ok(location)

@@ -21,7 +21,7 @@ use crate::format::bolt::page::{ELEMENT, HEADER, Node};
 use crate::format::bolt::{Bucket, Root};
 use crate::format::buckets::{self, display};
 use crate::format::membership;
-use crate::format::mvcc::{Combine, RowKey, Sum};
+use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc};
 
 /// The statistics collected from a database for an inspection report.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ pub(super) struct Census {
     keys: KeyCounter,
     records: SmallBucketRecords,
     /// The CRC of all bucket names and records so far, which arrive in order.
-    sum: Sum,
-    combine: Combine,
+    sum: RunningCrc,
+    combine: CrcCombiner,
     /// The number of pages in the root bucket.
     root_pages: u64,
 }
@@ -45,8 +45,8 @@ impl Census {
             page_size: u64::from(page_size),
             keys: KeyCounter::new(MAX_SAMPLED_KEYS),
             records: SmallBucketRecords::default(),
-            sum: Sum::default(),
-            combine: Combine::new(),
+            sum: RunningCrc::default(),
+            combine: CrcCombiner::new(),
             root_pages: 0,
         }
     }

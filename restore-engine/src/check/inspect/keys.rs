@@ -14,9 +14,10 @@ use etcdr_schemas::report::inspect::{KeyFacts, PrefixFacts, Prefixes};
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::buckets::display;
-use crate::format::mvcc::{RowKey, Sum, key_of};
+use crate::format::mvcc::{RowKey, RunningCrc, key_of};
 use crate::scan::fingerprint::{
-    Fingerprint, IdentityHasher, InternCache, NameInterner, NameLimits, Part, TableKey, thin,
+    Fingerprint, IdentityHasher, InternCache, KeyPartition, NameInterner, NameLimits, TableKey,
+    retain_and_rehash,
 };
 
 /// The maximum number of keys in the sample, which fills a hash map of 2^21 slots (80 MiB).
@@ -62,7 +63,7 @@ impl KeyCounter {
             facts: KeyFacts::default(),
             newest_revision: None,
             sample: KeySample::new(capacity),
-            empty_key: Fingerprint::of(b"").slot,
+            empty_key: Fingerprint::from_key(b"").table_key,
             empty_key_row: None,
             prefix_counts: PrefixCounts::default(),
         }
@@ -137,7 +138,7 @@ pub(super) struct LeafStats {
     pub(super) key_bytes: u64,
     pub(super) value_bytes: u64,
     /// The CRC of the records in the leaf.
-    pub(super) sum: Sum,
+    pub(super) sum: RunningCrc,
     /// The parsed records, if the leaf belongs to the `key` bucket.
     pub(super) key_rows: Vec<KeyRow>,
     /// The number of records of the `key` bucket that cannot be parsed.
@@ -166,7 +167,7 @@ impl LeafVisitor for LeafStatsVisitor {
     type ThreadCache = InternCache;
     type Out = LeafStats;
 
-    fn leaf(&self, cache: &mut InternCache, _: u64, node: &Node<'_>) -> (LeafStats, usize) {
+    fn visit_leaf(&self, cache: &mut InternCache, _: u64, node: &Node<'_>) -> (LeafStats, usize) {
         let mut leaf = LeafStats { size: node.size(), ..LeafStats::default() };
         leaf.key_rows.reserve_exact(usize::from(node.count()));
 
@@ -174,7 +175,7 @@ impl LeafVisitor for LeafStatsVisitor {
             let size = leaf.count_row(row.key, row.value);
             match (RowKey::parse(row.key), key_of(row.value)) {
                 (Some(row_key), Some(key)) => leaf.key_rows.push(KeyRow {
-                    key: Fingerprint::of(key).slot,
+                    key: Fingerprint::from_key(key).table_key,
                     main: row_key.main.0,
                     sub: u32::try_from(row_key.sub).unwrap_or(u32::MAX),
                     size: u32::try_from(size).unwrap_or(u32::MAX),
@@ -192,7 +193,7 @@ impl LeafVisitor for LeafStatsVisitor {
         (leaf, heap_bytes)
     }
 
-    fn other(&self, node: &Node<'_>) -> Option<(LeafStats, usize)> {
+    fn visit_other_leaf(&self, node: &Node<'_>) -> Option<(LeafStats, usize)> {
         let mut leaf = LeafStats { size: node.size(), ..LeafStats::default() };
         for row in node.rows().map_while(Result::ok) {
             leaf.count_row(row.key, row.value);
@@ -349,20 +350,20 @@ impl PrefixCounts {
 #[derive(Debug)]
 pub(crate) struct KeySample<V> {
     map: HashMap<TableKey, V, BuildHasherDefault<IdentityHasher>>,
-    part: Part,
+    part: KeyPartition,
     capacity: usize,
 }
 
 impl<V> KeySample<V> {
     /// Creates a sample that includes every key until there are more than `capacity` keys.
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { map: HashMap::default(), part: Part::ALL, capacity }
+        Self { map: HashMap::default(), part: KeyPartition::ALL, capacity }
     }
 
     /// Sets the value of a key, unless the key is outside the sample or `is_newer` returns `true`
     /// for its current value.
     pub(crate) fn insert(&mut self, key: TableKey, value: V, is_newer: impl FnOnce(&V) -> bool) {
-        if !self.part.holds(key) {
+        if !self.part.contains(key) {
             return;
         }
 
@@ -380,7 +381,7 @@ impl<V> KeySample<V> {
         // No database has enough records to reach the limit on halvings.
         while self.map.len() > self.capacity && self.part.halve().is_some() {
             let part = self.part;
-            thin(&mut self.map, |key| part.holds(*key));
+            retain_and_rehash(&mut self.map, |key| part.contains(*key));
         }
     }
 
@@ -406,7 +407,7 @@ mod tests {
     use crate::scan::fingerprint::Fingerprint;
 
     fn single_row_leaf(main: i64, key: &str, is_tombstone: bool) -> LeafStats {
-        let key = Fingerprint::of(key.as_bytes()).slot;
+        let key = Fingerprint::from_key(key.as_bytes()).table_key;
         let row = KeyRow { key, main, sub: 0, size: 10, prefix: 1, is_tombstone };
         LeafStats { rows: 1, key_bytes: 10, key_rows: vec![row], ..LeafStats::default() }
     }
@@ -502,7 +503,7 @@ mod tests {
         let max_capacity = 1024 / 8 * 7;
         let mut sample = KeySample::new(max_capacity - 1);
         for key in 0u32..60_000 {
-            sample.insert(Fingerprint::of(&key.to_be_bytes()).slot, (), |()| false);
+            sample.insert(Fingerprint::from_key(&key.to_be_bytes()).table_key, (), |()| false);
             assert!(sample.map.capacity() <= max_capacity, "{key}: {}", sample.map.capacity());
         }
 

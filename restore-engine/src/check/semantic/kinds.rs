@@ -3,7 +3,7 @@
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
 
-use crate::findings::{USE_ANOTHER, kinds};
+use crate::findings::{CORRUPT_SNAPSHOT_ADVICE, kinds};
 
 const NO_ACTION_ADVICE: &str = "No action is needed.";
 const COMPARE_ADVICE: &str = "Compare the HashKV of the live members with `etcdctl endpoint hashkv \
@@ -13,9 +13,9 @@ const RESTORE_ADVICE: &str =
 
 kinds! {
     /// Two records have the same revision and sub-revision.
-    ROW_TWICE = "mvcc.row.twice", Damage, USE_ANOTHER;
+    ROW_TWICE = "mvcc.row.twice", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The mod revision stored in a record differs from the revision of the record.
-    ROW_REVISION = "mvcc.row.revision", Damage, USE_ANOTHER;
+    ROW_REVISION = "mvcc.row.revision", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A sub-revision is missing from a transaction.
     ROW_SUB = "mvcc.row.sub", Warning, COMPARE_ADVICE;
     /// A revision after the compact revision has no record.
@@ -23,15 +23,15 @@ kinds! {
     /// An empty record that a restore wrote to bump the revision.
     ROW_BUMP = "mvcc.row.bump", Notice, NO_ACTION_ADVICE;
     /// A record has an empty key.
-    KEY_EMPTY = "mvcc.key.empty", Damage, USE_ANOTHER;
+    KEY_EMPTY = "mvcc.key.empty", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A tombstone contains fields other than the key.
-    TOMBSTONE_SHAPE = "mvcc.tombstone.shape", Damage, USE_ANOTHER;
+    TOMBSTONE_SHAPE = "mvcc.tombstone.shape", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A tombstone deletes a key that did not exist.
-    TOMBSTONE_ORPHAN = "mvcc.tombstone.orphan", Damage, USE_ANOTHER;
+    TOMBSTONE_ORPHAN = "mvcc.tombstone.orphan", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The version and create revision of a record are impossible at its revision.
-    VERSION = "mvcc.version", Damage, USE_ANOTHER;
+    VERSION = "mvcc.version", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The version and create revision of a record are inconsistent with the key's previous record.
-    GENERATION = "mvcc.generation", Damage, USE_ANOTHER;
+    GENERATION = "mvcc.generation", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A record remains that a finished compaction should have removed.
     LEFTOVER = "mvcc.compaction.leftover", Warning,
         "No action is needed, because etcd ignores this record. To remove it, use `etcdr restore \
@@ -41,22 +41,22 @@ kinds! {
     UNFINISHED = "mvcc.compaction.unfinished", Notice,
         "No action is needed. etcd finishes the compaction the next time it starts.";
     /// The last finished compaction is newer than the last scheduled compaction.
-    COMPACTION_ORDER = "mvcc.compaction.order", Damage, USE_ANOTHER;
+    COMPACTION_ORDER = "mvcc.compaction.order", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The compact revision is higher than any revision that the database reached.
-    COMPACTION_BEYOND = "mvcc.compaction.beyond", Damage, USE_ANOTHER;
+    COMPACTION_BEYOND = "mvcc.compaction.beyond", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The compact revision is higher than the last record, because the compaction removed the
     /// final tombstones.
     COMPACTION_TAIL = "mvcc.compaction.tail", Notice, NO_ACTION_ADVICE;
 
     /// The HashKV of the snapshot differs from the value that the live members reported.
-    HASH_DIFFERS = "hashkv.differs", Damage, USE_ANOTHER;
+    HASH_DIFFERS = "hashkv.differs", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// The HashKV in the snapshot manifest cannot be compared with the snapshot data.
     HASH_NOT_COMPARED = "hashkv.not-compared", Notice, NO_ACTION_ADVICE;
     /// The metadata in the database differs from the snapshot manifest.
-    MANIFEST_DIFFERS = "manifest.facts", Damage, USE_ANOTHER;
+    MANIFEST_DIFFERS = "manifest.facts", Damage, CORRUPT_SNAPSHOT_ADVICE;
 
     /// A lease record is invalid.
-    LEASE_ROW = "lease.row", Damage, USE_ANOTHER;
+    LEASE_ROW = "lease.row", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A key is attached to a lease that does not exist.
     LEASE_DANGLING = "lease.dangling", Warning,
         "Overwrite or delete these keys. These keys never expire. Also, a put request with \
@@ -64,7 +64,7 @@ kinds! {
     /// Lease references were not checked, because the database has too many leases.
     LEASES_UNCHECKED = "lease.unchecked", Notice, NO_ACTION_ADVICE;
     /// An alarm record is invalid.
-    ALARM_ROW = "alarm.row", Damage, USE_ANOTHER;
+    ALARM_ROW = "alarm.row", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A member has an active NOSPACE alarm.
     ALARM_NOSPACE = "alarm.nospace", Notice,
         "If you restore this snapshot, use `etcdr restore`, which clears the alarm. If you \
@@ -76,7 +76,7 @@ kinds! {
         "Check which member the alarm was raised for. If possible, use a snapshot from a different \
          member.";
     /// A user, role or authentication setting record is invalid.
-    AUTH_ROW = "auth.row", Damage, USE_ANOTHER;
+    AUTH_ROW = "auth.row", Damage, CORRUPT_SNAPSHOT_ADVICE;
     /// A user has a role that does not exist.
     AUTH_ROLE_MISSING = "auth.role.missing", Warning,
         "Recreate the role if the user needs its permissions, or revoke the role with `etcdctl \

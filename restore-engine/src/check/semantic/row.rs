@@ -203,7 +203,12 @@ impl LeafVisitor for RowChecker<'_> {
     type ThreadCache = NameCaches;
     type Out = CheckedLeaf;
 
-    fn leaf(&self, cache: &mut NameCaches, page: u64, node: &Node<'_>) -> (CheckedLeaf, usize) {
+    fn visit_leaf(
+        &self,
+        cache: &mut NameCaches,
+        page: u64,
+        node: &Node<'_>,
+    ) -> (CheckedLeaf, usize) {
         let page_error = |problem| Error::Page { page, offset: 0, problem };
         let mut row_findings = RowFindings::default();
         let mut read_facts = |key: RowKey, element: &LeafElement<'_>| {
@@ -235,10 +240,10 @@ impl RowChecker<'_> {
     ) -> (Fingerprint, HistoryFacts) {
         let Some(kv) = KeyValue::parse(element.value) else {
             report(findings::ROW, "the value is not a valid KeyValue message".to_owned());
-            return (Fingerprint::of(element.key), HistoryFacts::IGNORED);
+            return (Fingerprint::from_key(element.key), HistoryFacts::IGNORED);
         };
 
-        let fingerprint = Fingerprint::of(kv.key);
+        let fingerprint = Fingerprint::from_key(kv.key);
         if element.value.is_empty() && !key.tombstone {
             report(kinds::ROW_BUMP, "the record is empty and only bumps the revision".to_owned());
             return (fingerprint, HistoryFacts::IGNORED);
@@ -248,7 +253,7 @@ impl RowChecker<'_> {
             return (fingerprint, HistoryFacts::IGNORED);
         }
         if key.tombstone {
-            if !kv.is_bare() {
+            if !kv.has_only_key() {
                 let message = "the deletion record contains fields other than the key".to_owned();
                 report(kinds::TOMBSTONE_SHAPE, message);
             }

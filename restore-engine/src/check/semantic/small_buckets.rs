@@ -163,7 +163,7 @@ fn check_lease(
 fn check_alarm(key: &[u8]) -> Option<RecordProblem> {
     let mut member = 0;
     let mut alarm = 0;
-    for field in Fields::of(key) {
+    for field in Fields::new(key) {
         match field {
             Some((1, Value::Varint(id))) => member = id,
             Some((2, Value::Varint(kind))) => alarm = kind,
@@ -263,7 +263,7 @@ impl AuthChecker {
     fn check_user(&mut self, key: &[u8], value: &[u8]) -> Option<RecordProblem> {
         self.user_count += 1;
         let mut name: &[u8] = b"";
-        for field in Fields::of(value) {
+        for field in Fields::new(value) {
             match field {
                 Some((1, Value::Bytes(bytes))) => name = bytes,
                 Some((3, Value::Bytes(role))) => {
@@ -292,11 +292,11 @@ impl AuthChecker {
         }
 
         let mut name: &[u8] = b"";
-        for field in Fields::of(value) {
+        for field in Fields::new(value) {
             match field {
                 Some((1, Value::Bytes(bytes))) => name = bytes,
                 Some((2, Value::Bytes(permission)))
-                    if Fields::of(permission).all(|field| field.is_some()) => {}
+                    if Fields::new(permission).all(|field| field.is_some()) => {}
                 Some((1 | 2, _)) | None => {
                     return Some((kinds::AUTH_ROW, "the value is not a valid role".to_owned()));
                 }

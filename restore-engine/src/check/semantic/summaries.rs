@@ -11,15 +11,15 @@ use prost::encoding::encode_varint;
 use super::row::{CheckedLeaf, HistoryFacts, NameCaches, RowChecker, RowFindings};
 use crate::Result;
 use crate::check::structure::Outline;
-use crate::disk::scratch::Scratch;
+use crate::disk::scratch::ScratchFile;
 use crate::format::bolt::Db;
-use crate::format::bolt::db::Window;
+use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::LeafVisitor;
-use crate::format::mvcc::{RowKey, Sum};
+use crate::format::mvcc::{RowKey, RunningCrc};
 use crate::scan::rows::LeafRows;
 use crate::scan::table::{RowSummary, decode_varints};
-use crate::stream::intake::{Shape, Sink};
+use crate::stream::intake::{DatabaseLayout, Sink};
 
 /// The combined memory use above which the summaries and the outline are abandoned. This is enough
 /// for 8 GB of pods without a scratch file. It excludes the key table and the buffers.
@@ -35,7 +35,7 @@ pub(super) struct LeafSummaries {
     /// The page number and byte offset of each summary, sorted by page number once the stream ends.
     offsets: Vec<(u32, u32)>,
     /// The file that holds the first `spilled_bytes` bytes of the summaries.
-    scratch: Scratch,
+    scratch: ScratchFile,
     spilled_bytes: u64,
     /// The summaries that have not been spilled to the scratch file.
     bytes: Vec<u8>,
@@ -45,7 +45,7 @@ pub(super) struct LeafSummaries {
 
 impl LeafSummaries {
     fn new(spill_threshold: usize, scratch_dir: Option<&Path>) -> Self {
-        let scratch = Scratch::new(scratch_dir);
+        let scratch = ScratchFile::new(scratch_dir);
         Self { offsets: Vec::new(), scratch, spilled_bytes: 0, bytes: Vec::new(), spill_threshold }
     }
 
@@ -97,14 +97,14 @@ impl LeafSummaries {
 
     /// Returns the summary of a leaf, or `None` if there is none or the scratch file cannot be
     /// read. The caller then reads the leaf itself.
-    fn get(&self, page: u64, window: &mut Window) -> Option<LeafRows<HistoryFacts>> {
+    fn get(&self, page: u64, window: &mut ReadWindow) -> Option<LeafRows<HistoryFacts>> {
         let index = self.offsets.binary_search_by_key(&page, |(page, _)| (*page).into()).ok()?;
         let bytes = &mut self.bytes_at(self.offsets.get(index)?.1.into(), window)?;
         let [_, crc, len, compacted_rows, has_later_rows, count] = decode_varints(bytes)?;
 
         let mut leaf = LeafRows {
             rows: Vec::with_capacity(u16::try_from(count).ok()?.into()),
-            sum: Sum::new(crc.try_into().ok()?, len),
+            sum: RunningCrc::new(crc.try_into().ok()?, len),
             compacted_rows: compacted_rows.try_into().ok()?,
             has_later_rows: has_later_rows == 1,
             ..LeafRows::default()
@@ -125,7 +125,7 @@ impl LeafSummaries {
     }
 
     /// Returns a slice that starts with the complete summary at offset `start`.
-    fn bytes_at<'a>(&'a self, start: u64, window: &'a mut Window) -> Option<&'a [u8]> {
+    fn bytes_at<'a>(&'a self, start: u64, window: &'a mut ReadWindow) -> Option<&'a [u8]> {
         if let Some(start) = start.checked_sub(self.spilled_bytes) {
             return self.bytes.get(start.try_into().ok()?..);
         }
@@ -135,7 +135,12 @@ impl LeafSummaries {
     }
 
     /// Reads `len` bytes from the scratch file, or fewer if the file ends first.
-    fn read_spilled<'a>(&self, start: u64, len: u64, window: &'a mut Window) -> Option<&'a [u8]> {
+    fn read_spilled<'a>(
+        &self,
+        start: u64,
+        len: u64,
+        window: &'a mut ReadWindow,
+    ) -> Option<&'a [u8]> {
         let remaining = self.spilled_bytes - start;
         if window.slice(start, len.min(remaining)).is_none() {
             window.fill(&self.scratch, start, len.max(READ_AHEAD_BYTES).min(remaining)).ok()?;
@@ -179,13 +184,13 @@ impl<'a> Summarizer<'a> {
 }
 
 impl Sink for Summarizer<'_> {
-    fn begin(&mut self, shape: &Shape) -> Result<()> {
+    fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         self.outline.begin(shape)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.outline.push(bytes, &mut |header, node| {
-            let (leaf, _) = self.checker.leaf(&mut self.cache, header.id, node);
+            let (leaf, _) = self.checker.visit_leaf(&mut self.cache, header.id, node);
             self.summaries.insert(header.id, &leaf, &mut self.buffer);
         });
         self.summaries.spill_if_needed();
@@ -211,21 +216,23 @@ pub(super) struct SummaryVisitor<'a, R> {
 
 impl<R: ReadAt> LeafVisitor for SummaryVisitor<'_, R> {
     /// The name caches, a read buffer for the database, and a read buffer for the scratch file.
-    type ThreadCache = (NameCaches, Window, Window);
+    type ThreadCache = (NameCaches, ReadWindow, ReadWindow);
     type Out = CheckedLeaf;
 
-    fn leaf(
+    fn visit_leaf(
         &self,
         (cache, db_window, scratch_window): &mut Self::ThreadCache,
         page: u64,
         node: &Node<'_>,
     ) -> (CheckedLeaf, usize) {
-        let Some(summaries) = self.summaries else { return self.checker.leaf(cache, page, node) };
+        let Some(summaries) = self.summaries else {
+            return self.checker.visit_leaf(cache, page, node);
+        };
 
         let summary = match summaries.get(page, scratch_window) {
             Some(summary) => summary,
             None => match self.db.load(db_window, page, 0) {
-                Ok(real_node) => return self.checker.leaf(cache, page, &real_node),
+                Ok(real_node) => return self.checker.visit_leaf(cache, page, &real_node),
                 Err(error) => LeafRows { error: Some(error), ..LeafRows::default() },
             },
         };

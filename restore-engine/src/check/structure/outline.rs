@@ -13,17 +13,17 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 
-use etcdr_schemas::{Hidden, ReadAt, Revision};
+use etcdr_schemas::{NoProgress, ReadAt, Revision};
 
 use super::page::{TreeId, check_leaf};
 use super::{Structure, check_with_visitor};
 use crate::Result;
 use crate::format::bolt::page::{ELEMENT, HEADER, Header, LEAF, Node};
-use crate::format::bolt::page_reader::NoVisitor;
+use crate::format::bolt::page_reader::NoopVisitor;
 use crate::format::bolt::{Db, ScanBudget};
 use crate::format::mvcc::RowKey;
-use crate::stream::intake::{Shape, Sink};
-use crate::stream::leaves::{LeafScanner, VisitLeaf, has_revisions};
+use crate::stream::intake::{DatabaseLayout, Sink};
+use crate::stream::leaves::{LeafScanner, VisitLeaf, is_revision_leaf};
 
 /// The memory use above which an outline is abandoned. The outline for 8 GB of pods needs half of
 /// this.
@@ -71,7 +71,8 @@ impl Outline {
         let budget = ScanBudget { answers: Self::RESULT_BUDGET_BYTES, ..1.into() };
         let ignore_leaves = &mut |_| Ok(ControlFlow::Continue(()));
 
-        let findings = check_with_visitor(&db, budget, &Hidden, &NoVisitor, ignore_leaves).ok()?;
+        let findings =
+            check_with_visitor(&db, budget, &NoProgress, &NoopVisitor, ignore_leaves).ok()?;
         Structure::from_findings(&db, findings)
             .ok()
             .filter(|structure| structure.findings.is_empty())
@@ -107,7 +108,7 @@ impl Outline {
             // A logical page is kept in full or not at all, because a partial one could hide a
             // defect.
             if let Some(header) = Header::parse(page).filter(|header| header.id == id)
-                && (id < self.full_pages_end || !has_revisions(&header, page))
+                && (id < self.full_pages_end || !is_revision_leaf(&header, page))
             {
                 self.full_pages_end = self.full_pages_end.max(id + u64::from(header.overflow) + 1);
             }
@@ -233,7 +234,7 @@ impl PackedPage {
 }
 
 impl Sink for Outline {
-    fn begin(&mut self, shape: &Shape) -> Result<()> {
+    fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         self.page_size = shape.meta.page_size as usize;
         // The two meta pages are kept in full.
         self.full_pages_end = 2;

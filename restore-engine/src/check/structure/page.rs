@@ -2,7 +2,7 @@
 
 use crate::format::bolt::page::{self, MAX_DEPTH, Node};
 use crate::format::bolt::page_reader::LeafVisitor;
-use crate::format::bolt::{Bucket, Problem, bucket_of};
+use crate::format::bolt::{Bucket, Problem, parse_bucket};
 use crate::format::mvcc::RowKey;
 
 /// The maximum size of a branch page. bbolt splits a branch that exceeds one page, so even 32 KiB
@@ -95,9 +95,9 @@ pub(super) fn check_page<L: LeafVisitor>(
             result.content = PageContent::Buckets(parse_buckets(item.page, node));
             None
         } else if item.tree.is_key_bucket() {
-            Some(visitor.leaf(cache, item.page, node))
+            Some(visitor.visit_leaf(cache, item.page, node))
         } else {
-            visitor.other(node)
+            visitor.visit_other_leaf(node)
         };
         if let Some((output, output_bytes)) = output {
             result.content = PageContent::Leaf(output);
@@ -147,7 +147,7 @@ fn check_branch<O>(
         }
     }
 
-    if result.cutoff.is_none() && !node.is_dense(children.keys.len()) {
+    if result.cutoff.is_none() && !node.has_contiguous_data(children.keys.len()) {
         result.problems.push(Problem::Gap);
     }
     result.problems.extend(order.finish());
@@ -158,7 +158,7 @@ fn check_branch<O>(
 fn parse_buckets(page: u64, node: &Node<'_>) -> Vec<Result<Bucket, Problem>> {
     // Stop at the first unreadable element, which `check_leaf` already reports.
     let rows = (0..).zip(node.rows()).map_while(|(index, row)| Some((index, row.ok()?)));
-    rows.map(|(index, row)| bucket_of(page, index, row)).collect()
+    rows.map(|(index, row)| parse_bucket(page, index, row)).collect()
 }
 
 /// The problems found in a leaf page.
@@ -194,7 +194,7 @@ pub(super) fn check_leaf(
         }
     }
 
-    let has_gap = cutoff.is_none() && !node.is_dense(data_bytes);
+    let has_gap = cutoff.is_none() && !node.has_contiguous_data(data_bytes);
     let mut problems = order.finish();
     problems.extend(elements.first_problem);
     problems.extend(has_gap.then_some(Problem::Gap));

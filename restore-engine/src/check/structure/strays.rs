@@ -9,7 +9,7 @@ use etcdr_schemas::{ReadAt, Revision};
 use super::findings::FindingCollector;
 use super::page::PageBitmap;
 use crate::Result;
-use crate::format::bolt::db::Window;
+use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::{
     self, BRANCH, BUCKET_FLAG, ELEMENT, FREELIST, HEADER, Header, LEAF,
 };
@@ -30,9 +30,9 @@ pub(crate) struct StrayPages {
     /// The number of records on stray pages that look like leaves of the `key` bucket.
     pub(crate) key_bucket_rows: u64,
     /// The highest revision on the stray leaves of the `key` bucket.
-    pub(crate) newest: Option<Revision>,
+    pub(crate) newest_revision: Option<Revision>,
     /// The stray pages that look like the root, because they are leaves that list etcd's buckets.
-    pub(crate) roots: Vec<u64>,
+    pub(crate) root_candidates: Vec<u64>,
 }
 
 /// An unreferenced page that looks like a B+tree page.
@@ -124,7 +124,7 @@ pub(super) fn count_lost_pages<R: ReadAt>(
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub(crate) fn strays<R: ReadAt>(source: &R, page_size: u32) -> Result<StrayPages> {
+pub(crate) fn scan_stray_pages<R: ReadAt>(source: &R, page_size: u32) -> Result<StrayPages> {
     let mut strays = StrayPages::default();
     let page_count = source.size() / u64::from(page_size.max(1));
     scan_pages(source, page_size, page_count, &|_| false, &mut strays, &mut |_| {})?;
@@ -171,10 +171,10 @@ impl StrayPages {
         if stray.newest_revision.is_some() {
             self.key_bucket_rows =
                 self.key_bucket_rows.saturating_add(u64::from(stray.header.count));
-            self.newest = self.newest.max(stray.newest_revision);
+            self.newest_revision = self.newest_revision.max(stray.newest_revision);
         }
-        if stray.lists_buckets && self.roots.len() < MAX_ROOTS {
-            self.roots.push(id);
+        if stray.lists_buckets && self.root_candidates.len() < MAX_ROOTS {
+            self.root_candidates.push(id);
         }
     }
 }
@@ -190,12 +190,12 @@ const FREELIST_ENTRIES_PER_READ: u64 = 8192;
 /// pages, or `None` if there is no usable freelist.
 pub(super) fn read_freelist<R: ReadAt>(
     db: &Db<R>,
-    window: &mut Window,
+    window: &mut ReadWindow,
     used_pages: &mut PageBitmap,
     findings: &mut FindingCollector,
 ) -> Result<Option<PageBitmap>> {
     let Some(id) = db.meta().freelist else { return Ok(None) };
-    let (header, len) = match db.logical(window, id, 0)? {
+    let (header, len) = match db.load_logical(window, id, 0)? {
         Ok((header, _)) if header.flags != FREELIST => {
             findings.add_page_problem(id, Problem::Kind(header.flags));
             return Ok(None);

@@ -146,11 +146,11 @@ impl<R: ReadAt> Db<R> {
         let mut buckets = Vec::new();
         self.walk(self.meta().root, &mut |page, node| {
             for (index, row) in (0..).zip(node.rows()) {
-                let row = row.map_err(|problem| self.damaged(page, problem))?;
-                let bucket = bucket_of(page, index, row);
-                buckets.push(bucket.map_err(|problem| self.damaged(page, problem))?);
+                let row = row.map_err(|problem| self.page_error(page, problem))?;
+                let bucket = parse_bucket(page, index, row);
+                buckets.push(bucket.map_err(|problem| self.page_error(page, problem))?);
                 if buckets.len() > MAX_BUCKETS {
-                    return Err(self.damaged(page, Problem::Buckets(MAX_BUCKETS)));
+                    return Err(self.page_error(page, Problem::Buckets(MAX_BUCKETS)));
                 }
             }
             Ok(ControlFlow::Continue(()))
@@ -173,7 +173,7 @@ impl<R: ReadAt> Db<R> {
     pub fn scan(&self, bucket: &Bucket, visit: &mut Visit<'_>) -> Result<()> {
         self.walk_bucket(bucket, &mut |page, node| {
             for row in node.rows() {
-                let row = row.map_err(|problem| self.damaged(page, problem))?;
+                let row = row.map_err(|problem| self.page_error(page, problem))?;
                 if visit(row.key, row.value)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
@@ -240,14 +240,14 @@ impl<R: ReadAt> Db<R> {
             Root::Page(id) => *id,
             Root::Inline { page, image } => {
                 let result = inline_node(image).and_then(|node| read_leaf(&node));
-                return result.map_err(|problem| self.damaged(*page, problem));
+                return result.map_err(|problem| self.page_error(*page, problem));
             }
         };
 
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         for depth in 0..MAX_DEPTH {
             let node = self.load(&mut window, id, 0)?;
-            let to_error = |problem| self.damaged(id, problem);
+            let to_error = |problem| self.page_error(id, problem);
             if depth > 0 && node.count() == 0 {
                 return Err(to_error(Problem::Empty));
             }
@@ -257,7 +257,7 @@ impl<R: ReadAt> Db<R> {
             let child = choose_child(&node).and_then(|index| node.child(index));
             id = child.map_err(to_error)?.child;
         }
-        Err(self.damaged(id, Problem::Depth(MAX_DEPTH)))
+        Err(self.page_error(id, Problem::Depth(MAX_DEPTH)))
     }
 
     /// Calls `visit` for each leaf of a bucket, in key order.
@@ -265,7 +265,7 @@ impl<R: ReadAt> Db<R> {
         match &bucket.root {
             Root::Page(root) => self.walk(*root, visit),
             Root::Inline { page, image } => {
-                let node = inline_node(image).map_err(|problem| self.damaged(*page, problem))?;
+                let node = inline_node(image).map_err(|problem| self.page_error(*page, problem))?;
                 visit(*page, &node).map(|_| ())
             }
         }
@@ -273,7 +273,7 @@ impl<R: ReadAt> Db<R> {
 
     /// Calls `visit` for each leaf below the page `root`, in key order.
     fn walk(&self, root: u64, visit: &mut VisitLeaf<'_>) -> Result<()> {
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         let mut path = vec![Siblings { ids: vec![root], next: 0 }];
         // A page occurs at most once in a tree, so reading more pages than the file has indicates a
         // cycle.
@@ -288,8 +288,9 @@ impl<R: ReadAt> Db<R> {
             let read_ahead = level.read_ahead(id) * u64::from(self.page_size());
             let node = self.load(&mut window, id, read_ahead)?;
             let pages = node.size() / u64::from(self.page_size());
-            pages_left =
-                pages_left.checked_sub(pages).ok_or_else(|| self.damaged(id, Problem::Shared))?;
+            pages_left = pages_left
+                .checked_sub(pages)
+                .ok_or_else(|| self.page_error(id, Problem::Shared))?;
 
             if node.is_leaf() {
                 if visit(id, &node)?.is_break() {
@@ -301,20 +302,20 @@ impl<R: ReadAt> Db<R> {
             let children = node.children().map(|element| element.map(|element| element.child));
             let ids = children
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|problem| self.damaged(id, problem))?;
+                .map_err(|problem| self.page_error(id, problem))?;
             if ids.is_empty() {
-                return Err(self.damaged(id, Problem::Empty));
+                return Err(self.page_error(id, Problem::Empty));
             }
             path.push(Siblings { ids, next: 0 });
             if path.len() > MAX_DEPTH as usize {
-                return Err(self.damaged(id, Problem::Depth(MAX_DEPTH)));
+                return Err(self.page_error(id, Problem::Depth(MAX_DEPTH)));
             }
         }
         Ok(())
     }
 
     /// Returns an [`Error::Page`] for a problem in the given page.
-    pub(crate) fn damaged(&self, page: u64, problem: Problem) -> Error {
+    pub(crate) fn page_error(&self, page: u64, problem: Problem) -> Error {
         let offset = page.saturating_mul(u64::from(self.page_size()));
         Error::Page { page, offset, problem }
     }
@@ -327,7 +328,7 @@ pub(crate) fn inline_node(image: &[u8]) -> Result<Node<'_>, Problem> {
 }
 
 /// Parses an element of the root bucket as a [`Bucket`].
-pub(crate) fn bucket_of(
+pub(crate) fn parse_bucket(
     page: u64,
     index: u16,
     row: page::LeafElement<'_>,
@@ -377,13 +378,13 @@ impl<R: ReadAt> Db<R> {
     /// worth reading from the start of the page.
     pub(crate) fn load<'w>(
         &self,
-        window: &'w mut Window,
+        window: &'w mut ReadWindow,
         id: u64,
         read_ahead: u64,
     ) -> Result<Node<'w>> {
         match self.try_load(window, id, read_ahead)? {
             Ok(node) => Ok(node),
-            Err(problem) => Err(self.damaged(id, problem)),
+            Err(problem) => Err(self.page_error(id, problem)),
         }
     }
 
@@ -391,7 +392,7 @@ impl<R: ReadAt> Db<R> {
     /// continue.
     pub(crate) fn try_load<'w>(
         &self,
-        window: &'w mut Window,
+        window: &'w mut ReadWindow,
         id: u64,
         read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
@@ -402,7 +403,7 @@ impl<R: ReadAt> Db<R> {
     /// the overflow pages are read, so that a cycle through a huge page stays cheap.
     pub(crate) fn load_with_budget<'w>(
         &self,
-        window: &'w mut Window,
+        window: &'w mut ReadWindow,
         id: u64,
         read_ahead: u64,
         budget: &AtomicU64,
@@ -416,9 +417,9 @@ impl<R: ReadAt> Db<R> {
     }
 
     /// Loads the logical page `id` into `window`, and returns its header and its length in bytes.
-    pub(crate) fn logical(
+    pub(crate) fn load_logical(
         &self,
-        window: &mut Window,
+        window: &mut ReadWindow,
         id: u64,
         read_ahead: u64,
     ) -> Result<Result<(Header, u64), Problem>> {
@@ -427,7 +428,7 @@ impl<R: ReadAt> Db<R> {
 
     fn load_logical_with_budget(
         &self,
-        window: &mut Window,
+        window: &mut ReadWindow,
         id: u64,
         read_ahead: u64,
         budget: &AtomicU64,
@@ -492,7 +493,7 @@ const MAX_GAP_PAGES: u64 = 16;
 
 /// A buffer that holds the most recently read range of a database file.
 #[derive(Debug, Default)]
-pub(crate) struct Window {
+pub(crate) struct ReadWindow {
     bytes: Vec<u8>,
     /// The file offset of the first buffered byte.
     start: u64,
@@ -500,7 +501,7 @@ pub(crate) struct Window {
     len: usize,
 }
 
-impl Window {
+impl ReadWindow {
     /// Returns `len` bytes at the file offset `offset`, or `None` if they are not buffered.
     pub(crate) fn slice(&self, offset: u64, len: u64) -> Option<&[u8]> {
         let start = usize::try_from(offset.checked_sub(self.start)?).ok()?;

@@ -116,7 +116,7 @@ pub(crate) struct MetaPages {
     /// Whether each meta page is valid.
     pub(crate) valid: [bool; 2],
     /// Whether each meta page has a page header with the correct ID and flags.
-    pub(crate) headed: [bool; 2],
+    pub(crate) has_valid_header: [bool; 2],
 }
 
 /// Finds the meta pages of a file with any page size. The page IDs in them are not validated.
@@ -151,13 +151,13 @@ pub(crate) fn discover<R: ReadAt + ?Sized>(source: &R) -> Result<MetaPages> {
         chosen: chosen.ok_or(Error::NotBolt { problem: Problem::NoMeta })?,
         pair: [first, second],
         valid: [first.is_some(), second.is_some()],
-        headed: [has_meta_header(pages[0], 0), has_meta_header(pages[1], 1)],
+        has_valid_header: [has_meta_header(pages[0], 0), has_meta_header(pages[1], 1)],
     })
 }
 
 /// Returns the fields of each meta page and whether that page is valid. Unlike [`discover`], this
 /// accepts a file without a valid meta page.
-pub(crate) fn read_both<R: ReadAt + ?Sized>(source: &R) -> Result<Vec<(Meta, bool)>> {
+pub(crate) fn read_both_metas<R: ReadAt + ?Sized>(source: &R) -> Result<Vec<(Meta, bool)>> {
     if source.size() < META_BYTES as u64 {
         return Ok(Vec::new());
     }

@@ -6,6 +6,10 @@
 
 use super::Problem;
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use crate::deprecated::MAX_KEY;
+
 /// The size of a page header in bytes.
 pub const HEADER: usize = 16;
 /// The size of a branch or leaf element in bytes.
@@ -19,7 +23,7 @@ pub const MAX_LOGICAL_PAGE: u64 = 128 << 20;
 /// The maximum depth of a B+ tree. No tree that fits on a disk is this deep.
 pub const MAX_DEPTH: u32 = 64;
 /// The maximum length of a bbolt key in bytes.
-pub const MAX_KEY: u32 = 32768;
+pub const MAX_KEY_BYTES: u32 = 32768;
 /// The size in bytes of a bucket header, which holds the root page ID and a sequence number.
 pub const BUCKET_HEADER: usize = 16;
 
@@ -94,7 +98,7 @@ impl Header {
 pub struct LeafElement<'a> {
     /// [`BUCKET_FLAG`] if the value is a bucket, and 0 otherwise.
     pub flags: u32,
-    /// The key, which is 1 to [`MAX_KEY`] bytes long.
+    /// The key, which is 1 to [`MAX_KEY_BYTES`] bytes long.
     pub key: &'a [u8],
     /// The value of the record, or the encoded bucket.
     pub value: &'a [u8],
@@ -187,7 +191,7 @@ impl<'a> Node<'a> {
     /// Returns `true` if the keys and values, `data_len` bytes in total, directly follow the
     /// elements without gaps. bbolt always writes them this way, so a gap indicates a corrupt count
     /// or length.
-    pub(crate) fn is_dense(&self, data_len: usize) -> bool {
+    pub(crate) fn has_contiguous_data(&self, data_len: usize) -> bool {
         match self.header.count {
             // An empty page contains only zeros after its header.
             0 => self.bytes.iter().skip(HEADER).all(|byte| *byte == 0),
@@ -197,7 +201,7 @@ impl<'a> Node<'a> {
 
     /// Returns `true` if the data of the last element ends exactly at the end of the page, as it
     /// does in an inline bucket.
-    pub(crate) fn is_exact(&self) -> bool {
+    pub(crate) fn has_no_trailing_bytes(&self) -> bool {
         self.data_end() == self.bytes.len()
     }
 
@@ -262,7 +266,7 @@ impl<'a> Node<'a> {
         key_size: u32,
         data_end: &mut usize,
     ) -> Result<&'a [u8], Problem> {
-        if key_size == 0 || key_size > MAX_KEY {
+        if key_size == 0 || key_size > MAX_KEY_BYTES {
             return Err(Problem::KeySize { index, size: key_size });
         }
 

@@ -11,9 +11,9 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-use etcdr_schemas::{Diagnose as _, ExitCode, Hidden, Progress, ReadAt};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Progress, ReadAt};
 
-use super::db::{Window, read_ahead_pages};
+use super::db::{ReadWindow, read_ahead_pages};
 use super::page::{MAX_DEPTH, Node};
 use super::{Bucket, Db, Problem, Root, inline_node};
 use crate::{Error, Result};
@@ -73,13 +73,13 @@ const MAX_REQUEST_PAGES: usize = 256 * 1024;
 
 impl RequestSizes {
     /// Returns the number of pages to request at `depth`.
-    pub(crate) fn pages(&self, depth: u32) -> usize {
+    pub(crate) fn pages_at_depth(&self, depth: u32) -> usize {
         let size = usize::try_from(depth).ok().and_then(|depth| self.0.get(depth));
         size.copied().unwrap_or(MIN_REQUEST_PAGES)
     }
 
     /// Adjusts the request size at `depth` to the average size of `results`.
-    pub(crate) fn learn<T>(&mut self, budget: ScanBudget, depth: u32, results: &PageResults<T>) {
+    pub(crate) fn adjust<T>(&mut self, budget: ScanBudget, depth: u32, results: &PageResults<T>) {
         let bytes_per_result = results.memory_bytes / results.values.len().max(1) + 1;
         let request_pages =
             (budget.answers / 4 * 3 / bytes_per_result).clamp(MIN_REQUEST_PAGES, MAX_REQUEST_PAGES);
@@ -178,7 +178,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
         } else {
             self.budget.workers.min(groups.len())
         };
-        let mut results = on_threads(threads, &work)?;
+        let mut results = run_on_threads(threads, &work)?;
 
         let index_limit = shared.index_limit.load(Relaxed);
         self.discard_results(&mut results, &shared, index_limit);
@@ -198,7 +198,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
         shared: &SharedRequest,
         parse: &(dyn Fn(&mut S, usize, &Node<'_>) -> (T, usize) + Sync),
     ) -> Result<Vec<PageResult<T>>> {
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         let mut cache = S::default();
         let mut results = Vec::new();
 
@@ -256,7 +256,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
     /// [`Problem::Unreadable`].
     fn load<'w>(
         &self,
-        window: &'w mut Window,
+        window: &'w mut ReadWindow,
         page: u64,
         read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
@@ -303,7 +303,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
 }
 
 /// Runs `work` on `threads` threads, including the current one, and concatenates the results.
-pub(crate) fn on_threads<T: Send>(
+pub(crate) fn run_on_threads<T: Send>(
     threads: usize,
     work: &(dyn Fn() -> Result<Vec<T>> + Sync),
 ) -> Result<Vec<T>> {
@@ -338,12 +338,16 @@ pub(crate) trait LeafVisitor: Sync {
     type Out: Send;
 
     /// Processes one leaf, and returns the result and its heap size in bytes.
-    fn leaf(&self, cache: &mut Self::ThreadCache, page: u64, node: &Node<'_>)
-    -> (Self::Out, usize);
+    fn visit_leaf(
+        &self,
+        cache: &mut Self::ThreadCache,
+        page: u64,
+        node: &Node<'_>,
+    ) -> (Self::Out, usize);
 
     /// Returns the result that stands in for a corrupt page and its subtree. With `None`, a corrupt
     /// page ends the walk with an error.
-    fn damaged(&self) -> Option<Self::Out> {
+    fn corrupt_page_substitute(&self) -> Option<Self::Out> {
         None
     }
 
@@ -352,29 +356,29 @@ pub(crate) trait LeafVisitor: Sync {
     ///
     /// Branches are scattered across the file. With 0, the snapshot data is therefore read twice:
     /// once for the branches and once for the leaves.
-    fn preload(&self) -> usize {
+    fn preload_bytes(&self) -> usize {
         0
     }
 
     /// Processes a leaf of a bucket other than `key`. Only the structural check calls this, and
     /// most visitors ignore such leaves.
-    fn other(&self, _: &Node<'_>) -> Option<(Self::Out, usize)> {
+    fn visit_other_leaf(&self, _: &Node<'_>) -> Option<(Self::Out, usize)> {
         None
     }
 }
 
 /// A callback that receives batches of page IDs and leaf results in key order, and returns whether
 /// to continue.
-pub(crate) type Take<'a, O> = dyn FnMut(Vec<(u64, O)>) -> Result<ControlFlow<()>> + 'a;
+pub(crate) type ConsumeLeaves<'a, O> = dyn FnMut(Vec<(u64, O)>) -> Result<ControlFlow<()>> + 'a;
 
 /// A visitor that ignores all leaves.
-pub(crate) struct NoVisitor;
+pub(crate) struct NoopVisitor;
 
-impl LeafVisitor for NoVisitor {
+impl LeafVisitor for NoopVisitor {
     type ThreadCache = ();
     type Out = ();
 
-    fn leaf(&self, (): &mut (), _: u64, _: &Node<'_>) -> ((), usize) {
+    fn visit_leaf(&self, (): &mut (), _: u64, _: &Node<'_>) -> ((), usize) {
         ((), 0)
     }
 }
@@ -383,22 +387,23 @@ impl LeafVisitor for NoVisitor {
 ///
 /// The database does not need to have passed the structural check. A corrupt page is an error,
 /// unless the visitor provides a substitute result.
-pub(crate) fn walk<R: ReadAt, L: LeafVisitor>(
+pub(crate) fn walk_leaves<R: ReadAt, L: LeafVisitor>(
     db: &Db<R>,
     bucket: &Bucket,
     budget: impl Into<ScanBudget>,
     visitor: &L,
-    consume: &mut Take<'_, L::Out>,
+    consume: &mut ConsumeLeaves<'_, L::Out>,
 ) -> Result<()> {
     match &bucket.root {
         Root::Inline { page, image } => {
-            let node = inline_node(image).map_err(|problem| db.damaged(*page, problem))?;
-            let (output, _) = visitor.leaf(&mut L::ThreadCache::default(), *page, &node);
+            let node = inline_node(image).map_err(|problem| db.page_error(*page, problem))?;
+            let (output, _) = visitor.visit_leaf(&mut L::ThreadCache::default(), *page, &node);
             consume(vec![(*page, output)]).map(|_| ())
         }
         Root::Page(root) => {
-            let tolerates_damage = visitor.damaged().is_some();
-            let reader = PageReader { tolerates_damage, ..PageReader::new(db, budget, &Hidden) };
+            let tolerates_damage = visitor.corrupt_page_substitute().is_some();
+            let reader =
+                PageReader { tolerates_damage, ..PageReader::new(db, budget, &NoProgress) };
             let preloaded = PreloadedPages::read(&reader, visitor)?;
             let mut walker = TreeWalker {
                 reader,
@@ -415,13 +420,13 @@ pub(crate) fn walk<R: ReadAt, L: LeafVisitor>(
 /// The number of collected child pages at which the walk descends to the next level.
 const MAX_PENDING_CHILDREN: usize = 256 * 1024;
 
-/// The state of a [`walk`] over a bucket that is not inline.
+/// The state of a [`walk_leaves`] over a bucket that is not inline.
 struct TreeWalker<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
     preloaded: PreloadedPages<L::Out>,
     request_sizes: RequestSizes,
     visitor: &'a L,
-    consume: &'a mut Take<'b, L::Out>,
+    consume: &'a mut ConsumeLeaves<'b, L::Out>,
 }
 
 /// The result for a leaf, or the child page IDs of a branch.
@@ -439,10 +444,11 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
         let mut children = Vec::new();
         while let Some(first) = rest.first() {
             if depth >= MAX_DEPTH {
-                return Err(db.damaged(*first, Problem::Depth(MAX_DEPTH)));
+                return Err(db.page_error(*first, Problem::Depth(MAX_DEPTH)));
             }
 
-            let (requested, _) = rest.split_at(self.request_sizes.pages(depth).min(rest.len()));
+            let (requested, _) =
+                rest.split_at(self.request_sizes.pages_at_depth(depth).min(rest.len()));
             let visitor = self.visitor;
             let results = self.visit_pages(requested, depth)?;
             let (visited_pages, unvisited) = rest.split_at(results.len());
@@ -452,8 +458,9 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
             for (page, result) in visited_pages.iter().zip(results) {
                 let substitute = |problem| {
                     // A cycle must end the walk, so it never gets a substitute.
-                    let output = visitor.damaged().filter(|_| problem != Problem::Shared);
-                    output.map(VisitedPage::Leaf).ok_or_else(|| db.damaged(*page, problem))
+                    let output =
+                        visitor.corrupt_page_substitute().filter(|_| problem != Problem::Shared);
+                    output.map(VisitedPage::Leaf).ok_or_else(|| db.page_error(*page, problem))
                 };
                 match result.or_else(substitute)? {
                     // A valid tree has all its leaves on one level. Flushing the earlier branches
@@ -499,7 +506,7 @@ impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
         };
         let results = self.reader.read(&unloaded, &visit)?;
         if !unloaded.is_empty() {
-            self.request_sizes.learn(self.reader.budget, depth, &results);
+            self.request_sizes.adjust(self.reader.budget, depth, &results);
         }
 
         let mut results = results.values.into_iter();
@@ -540,7 +547,7 @@ impl<O: Send> PreloadedPages<O> {
         visitor: &L,
     ) -> Result<Self> {
         let db = reader.db;
-        let bytes_left = AtomicUsize::new(visitor.preload());
+        let bytes_left = AtomicUsize::new(visitor.preload_bytes());
         let page_size = u64::from(db.page_size());
         let end = db.meta().high_water_mark;
         let region_pages = (REGION_BYTES / page_size).max(1);
@@ -549,7 +556,7 @@ impl<O: Send> PreloadedPages<O> {
         let reader = PageReader { pages_left: AtomicU64::new(end.saturating_mul(2)), ..*reader };
 
         let work = || {
-            let mut window = Window::default();
+            let mut window = ReadWindow::default();
             let mut cache = L::ThreadCache::default();
             let mut regions = Vec::new();
             while bytes_left.load(Relaxed) > 0
@@ -584,8 +591,8 @@ impl<O: Send> PreloadedPages<O> {
             Ok(regions)
         };
 
-        let threads = if visitor.preload() > 0 { reader.budget.workers } else { 1 };
-        Ok(Self(on_threads(threads, &work)?.into_iter().collect()))
+        let threads = if visitor.preload_bytes() > 0 { reader.budget.workers } else { 1 };
+        Ok(Self(run_on_threads(threads, &work)?.into_iter().collect()))
     }
 
     /// Returns the slot of a preloaded page. The slot is empty once its result has been taken.
@@ -609,7 +616,7 @@ fn visit_page<L: LeafVisitor>(
         return (Err(Problem::Empty), 0);
     }
     if node.is_leaf() {
-        let (output, memory_bytes) = visitor.leaf(cache, page, node);
+        let (output, memory_bytes) = visitor.visit_leaf(cache, page, node);
         return (Ok(VisitedPage::Leaf(output)), memory_bytes);
     }
 
@@ -629,7 +636,7 @@ fn visit_page<L: LeafVisitor>(
 mod tests {
     use std::io::Cursor;
 
-    use etcdr_schemas::Hidden;
+    use etcdr_schemas::NoProgress;
 
     use super::*;
     use crate::format::bolt::writer::Writer;
@@ -650,7 +657,7 @@ mod tests {
         pages.reverse();
         pages.swap(3, 400);
         for workers in [1, 2, 5] {
-            let reader = PageReader::new(&db, workers, &Hidden);
+            let reader = PageReader::new(&db, workers, &NoProgress);
             let results =
                 reader.read(&pages, &|(): &mut (), index, _: &Node<'_>| (index, 1)).unwrap();
             let indexes: Vec<_> = results.values.into_iter().map(Result::unwrap).collect();
@@ -663,7 +670,7 @@ mod tests {
         let db = Db::open(database()).unwrap();
         let pages: Vec<u64> = (2..600).collect();
         for workers in [1, 3] {
-            let reader = PageReader::new(&db, workers, &Hidden);
+            let reader = PageReader::new(&db, workers, &NoProgress);
             let mut start = 0;
             let mut calls = 0;
             while start < pages.len() {
@@ -685,7 +692,7 @@ mod tests {
     #[test]
     fn page_reads_are_limited_to_the_size_of_the_database() {
         let db = Db::open(database()).unwrap();
-        let reader = PageReader::new(&db, 2, &Hidden);
+        let reader = PageReader::new(&db, 2, &NoProgress);
         let pages = vec![5; 5000];
         let results = reader.read(&pages, &|(): &mut (), _, _: &Node<'_>| ((), 1)).unwrap().values;
         let ok_count = results.iter().filter(|result| result.is_ok()).count() as u64;
@@ -700,11 +707,11 @@ mod tests {
         type ThreadCache = ();
         type Out = u16;
 
-        fn leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (u16, usize) {
+        fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (u16, usize) {
             (node.count(), 0)
         }
 
-        fn preload(&self) -> usize {
+        fn preload_bytes(&self) -> usize {
             self.0
         }
     }
@@ -720,7 +727,7 @@ mod tests {
                 batches.push(leaves);
                 Ok(ControlFlow::Continue(()))
             };
-            walk(&db, &bucket, 2, &RowCounter(preload_bytes), &mut consume).unwrap();
+            walk_leaves(&db, &bucket, 2, &RowCounter(preload_bytes), &mut consume).unwrap();
             batches.concat()
         };
         assert!(leaves(0).len() > 1);

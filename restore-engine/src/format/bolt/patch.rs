@@ -14,7 +14,7 @@ use std::io::{BufWriter, Seek, SeekFrom};
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use super::db::{Window, inline_node};
+use super::db::{ReadWindow, inline_node};
 use super::meta::Meta;
 use super::page::BUCKET_FLAG;
 use super::writer::{
@@ -202,7 +202,7 @@ impl Patcher<'_> {
         let root = match &bucket.root {
             Root::Page(root) => *root,
             Root::Inline { page, image } => {
-                let to_error = |problem| self.db.damaged(*page, problem);
+                let to_error = |problem| self.db.page_error(*page, problem);
                 for row in inline_node(image).map_err(to_error)?.rows() {
                     let row = row.map_err(to_error)?;
                     tree.push(&mut self.out, row.flags, row.key, row.value)
@@ -239,11 +239,11 @@ impl Patcher<'_> {
     /// Returns the first key of the last leaf, and the children of each branch on the path to that
     /// leaf, starting at the root.
     fn read_right_edge(&self, root: u64) -> Result<(Vec<u8>, Vec<Children>)> {
-        let mut window = Window::default();
+        let mut window = ReadWindow::default();
         let mut edge = Vec::new();
         let mut id = root;
         while edge.len() < super::page::MAX_DEPTH as usize {
-            let to_error = |problem| self.db.damaged(id, problem);
+            let to_error = |problem| self.db.page_error(id, problem);
             let node = self.db.try_load(&mut window, id, 0)?.map_err(to_error)?;
             if node.is_leaf() {
                 return Ok((node.row(0).map_err(to_error)?.key.to_vec(), edge));
@@ -256,6 +256,6 @@ impl Patcher<'_> {
             id = children.last().map(|(child, _)| *child).ok_or(to_error(Problem::Empty))?;
             edge.push(children);
         }
-        Err(self.db.damaged(id, Problem::Depth(super::page::MAX_DEPTH)))
+        Err(self.db.page_error(id, Problem::Depth(super::page::MAX_DEPTH)))
     }
 }

@@ -2,7 +2,7 @@
 
 use etcdr_schemas::report::{FindingKind, Severity};
 
-use crate::findings::USE_ANOTHER;
+use crate::findings::CORRUPT_SNAPSHOT_ADVICE;
 
 /// A defect in a data page, a meta page, a key or the freelist of a bbolt file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
@@ -142,7 +142,7 @@ impl Problem {
             Self::FreelistOrder(_) => {
                 "No action is needed. A restore discards the freelist, and etcd builds a new one."
             }
-            _ => USE_ANOTHER,
+            _ => CORRUPT_SNAPSHOT_ADVICE,
         };
         FindingKind { code: self.code(), severity: self.severity(), advice, commands: &[] }
     }

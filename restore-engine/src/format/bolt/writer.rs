@@ -7,8 +7,8 @@ use std::io::{Seek, SeekFrom, Write};
 
 use super::meta::Meta;
 use super::page::{
-    BRANCH, BUCKET_FLAG, BUCKET_HEADER, ELEMENT, HEADER, Header, LEAF, MAX_KEY, MAX_LOGICAL_PAGE,
-    MAX_PAGE_SIZE, MIN_PAGE_SIZE,
+    BRANCH, BUCKET_FLAG, BUCKET_HEADER, ELEMENT, HEADER, Header, LEAF, MAX_KEY_BYTES,
+    MAX_LOGICAL_PAGE, MAX_PAGE_SIZE, MIN_PAGE_SIZE,
 };
 use crate::format::buckets::display;
 use crate::{Error, Result};
@@ -314,7 +314,7 @@ impl TreeBuilder {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), RowError> {
-        if key.is_empty() || key.len() > MAX_KEY as usize {
+        if key.is_empty() || key.len() > MAX_KEY_BYTES as usize {
             return Err(RowError::Invalid("a key is empty or too long"));
         }
         if !self.last_key.is_empty() && key <= self.last_key.as_slice() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_schemas::ReadAt as _;
 
-use super::{FrameLength, HEADER, MAX_RECORD_BYTES};
+use super::{FrameLength, LENGTH_FIELD_BYTES, MAX_RECORD_BYTES};
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::fields::{Fields, Value};
@@ -16,7 +16,7 @@ use crate::format::fields::{Fields, Value};
 const CHUNK_BYTES: usize = 1 << 16;
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 /// The size of the length field plus the longest encoding of a record's type and checksum.
-const PREFIX_BYTES: usize = HEADER + 8;
+const PREFIX_BYTES: usize = LENGTH_FIELD_BYTES + 8;
 /// The maximum number of bytes to checksum in one segment before the search gives up.
 const MAX_CHECKED_BYTES: u64 = 256 << 20;
 
@@ -58,13 +58,15 @@ impl<'a> RecordFinder<'a> {
                 continue;
             }
 
-            for chunk_offset in (0..chunk.len().min(CHUNK_BYTES)).step_by(HEADER) {
+            for chunk_offset in (0..chunk.len().min(CHUNK_BYTES)).step_by(LENGTH_FIELD_BYTES) {
                 let Some((length, crc)) = chunk.get(chunk_offset..).and_then(parse_frame_prefix)
                 else {
                     continue;
                 };
-                let offset =
-                    start + (chunk_offset + HEADER) as u64 + length.record + length.padding;
+                let offset = start
+                    + (chunk_offset + LENGTH_FIELD_BYTES) as u64
+                    + length.record
+                    + length.padding;
                 if self.checked_bytes > MAX_CHECKED_BYTES {
                     return Ok(None);
                 }
@@ -81,9 +83,9 @@ impl<'a> RecordFinder<'a> {
         let prefix = self.read(position.offset, PREFIX_BYTES as u64)?;
         let Some((length, crc)) = parse_frame_prefix(&prefix) else { return Ok(false) };
 
-        let record = self.read(position.offset + HEADER as u64, length.record)?;
+        let record = self.read(position.offset + LENGTH_FIELD_BYTES as u64, length.record)?;
         self.checked_bytes += record.len() as u64;
-        Ok(match Fields::of(&record).nth(2) {
+        Ok(match Fields::new(&record).nth(2) {
             Some(Some((3, Value::Bytes(data)))) if !data.is_empty() => {
                 crc32c::crc32c_append(position.crc, data) == crc
             }
@@ -104,13 +106,15 @@ impl<'a> RecordFinder<'a> {
 /// Returns the frame length and the stored checksum, or `None` if `bytes` does not look like the
 /// start of a frame.
 fn parse_frame_prefix(bytes: &[u8]) -> Option<(FrameLength, u32)> {
-    let (field, record) = bytes.split_first_chunk::<HEADER>()?;
+    let (field, record) = bytes.split_first_chunk::<LENGTH_FIELD_BYTES>()?;
     let length = FrameLength::parse(*field)?;
-    if length.record > MAX_RECORD_BYTES || FrameLength::of(length.record).to_bytes() != *field {
+    if length.record > MAX_RECORD_BYTES
+        || FrameLength::for_record(length.record).to_bytes() != *field
+    {
         return None;
     }
 
-    let mut fields = Fields::of(record);
+    let mut fields = Fields::new(record);
     match (fields.next()??, fields.next()??) {
         ((1, Value::Varint(1..=5)), (2, Value::Varint(crc))) => {
             Some((length, crc.try_into().ok()?))

@@ -100,7 +100,7 @@ pub struct Tail {
 impl Survey {
     /// Reads the WAL in `dir`. Every problem, including a missing directory, is part of the result.
     #[must_use]
-    pub fn of(dir: &Path) -> Self {
+    pub fn from_dir(dir: &Path) -> Self {
         let mut survey = Self::default();
         match list_segments(dir) {
             Ok(segments) => survey.segments = segments.into_iter().map(|(_, path)| path).collect(),

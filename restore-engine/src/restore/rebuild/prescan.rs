@@ -14,9 +14,9 @@ use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, patch};
 use crate::format::buckets;
 use crate::kubernetes::is_registration;
-use crate::scan::fingerprint::{Fingerprint, Part, thin};
-use crate::scan::hash::Newest;
-use crate::scan::rows::{Row, rows};
+use crate::scan::fingerprint::{Fingerprint, KeyPartition, retain_and_rehash};
+use crate::scan::hash::NewestRows;
+use crate::scan::rows::{Row, for_each_row};
 
 /// The maximum number of keys with an expired lease. This is the most that fit in a hash set of
 /// 2^21 slots (36 MiB).
@@ -31,7 +31,7 @@ const MAX_SERVER_LEASES: usize = 1 << 16;
 #[derive(Default)]
 pub(crate) struct Prescan {
     /// The set of live records, or `None` if the plan does not need it.
-    newest: Option<Newest>,
+    newest: Option<NewestRows>,
     /// The keys that are attached to expired leases.
     expired_keys: HashSet<Fingerprint>,
     /// The IDs of the expired leases, in ascending unsigned order.
@@ -62,7 +62,7 @@ impl Prescan {
             || plan.kubernetes
             || !prescan.expired_leases.is_empty();
         if needs_live_records {
-            prescan.newest = Some(Newest::of(db, key_bucket)?);
+            prescan.newest = Some(NewestRows::scan(db, key_bucket)?);
         }
         if plan.kubernetes || !prescan.expired_leases.is_empty() {
             prescan.scan_key_leases(db, key_bucket, plan.kubernetes)?;
@@ -79,7 +79,7 @@ impl Prescan {
     ) -> Result<()> {
         let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
         loop {
-            rows(db, key_bucket, &mut |row| {
+            for_each_row(db, key_bucket, &mut |row| {
                 if !tracker.observe(row.kv.key, self.expired_lease(&row)) {
                     return Err(too_many_keys_error());
                 }
@@ -126,7 +126,7 @@ impl Prescan {
     }
 
     pub(super) fn is_key_expired(&self, key: &[u8]) -> bool {
-        !self.expired_keys.is_empty() && self.expired_keys.contains(&Fingerprint::of(key))
+        !self.expired_keys.is_empty() && self.expired_keys.contains(&Fingerprint::from_key(key))
     }
 
     pub(super) fn is_lease_expired(&self, lease: i64) -> bool {
@@ -265,7 +265,7 @@ pub(crate) fn find_missing_leases<R: ReadAt>(db: &Db<R>) -> Result<MissingLeases
 
     let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
     loop {
-        rows(db, &key_bucket, &mut |row| {
+        for_each_row(db, &key_bucket, &mut |row| {
             track_record(&mut tracker, &row, missing_lease(&leases, &row)?)
         })?;
         count_keys_by_lease(&mut tracker, &mut missing_leases)?;
@@ -350,15 +350,15 @@ pub(crate) const MAX_TRACKED_KEYS: usize = (1 << 18) / 8 * 7 - 1;
 pub(crate) struct LeaseTracker {
     table: HashMap<Fingerprint, i64>,
     /// The partition of the keys that the current pass covers.
-    part: Part,
+    part: KeyPartition,
     /// The partitions that are deferred to later passes.
-    pending_parts: Vec<Part>,
+    pending_parts: Vec<KeyPartition>,
     capacity: usize,
 }
 
 impl LeaseTracker {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { table: HashMap::new(), part: Part::ALL, pending_parts: Vec::new(), capacity }
+        Self { table: HashMap::new(), part: KeyPartition::ALL, pending_parts: Vec::new(), capacity }
     }
 
     /// Processes the next record in revision order. `lease` is `None` if the record has no lease to
@@ -369,12 +369,12 @@ impl LeaseTracker {
             return true;
         }
 
-        let fingerprint = Fingerprint::of(key);
+        let fingerprint = Fingerprint::from_key(key);
         let Some(lease) = lease else {
             self.table.remove(&fingerprint);
             return true;
         };
-        if !self.part.holds(fingerprint.slot) {
+        if !self.part.contains(fingerprint.table_key) {
             return true;
         }
 
@@ -383,7 +383,7 @@ impl LeaseTracker {
             let Some(other) = self.part.halve() else { return false };
             self.pending_parts.push(other);
             let part = self.part;
-            thin(&mut self.table, |fingerprint| part.holds(fingerprint.slot));
+            retain_and_rehash(&mut self.table, |fingerprint| part.contains(fingerprint.table_key));
         }
         true
     }

@@ -7,7 +7,7 @@ use etcdr_restore_engine::bolt::page::{FREELIST, Header};
 use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::bolt::{Db, Meta};
 use etcdr_restore_engine::check::structure;
-use etcdr_schemas::{Hidden, ReadAt};
+use etcdr_schemas::{NoProgress, ReadAt};
 
 use crate::support::corruptible::{
     COUNT_OFFSET, CorruptibleDb, ELEMENTS_OFFSET, FLAGS_OFFSET, OVERFLOW_OFFSET, PAGE_SIZE,
@@ -261,6 +261,6 @@ fn pages_larger_than_etcd_writes_are_not_read() {
 
     let db =
         Db::open(SparseFile { bytes: database.bytes, size: pages * PAGE_SIZE as u64 }).unwrap();
-    let reported = structure::check(&db, &Hidden).unwrap();
+    let reported = structure::check(&db, &NoProgress).unwrap();
     assert!(reported.iter().any(|finding| finding.code == "bolt.page.size"), "{reported:?}");
 }

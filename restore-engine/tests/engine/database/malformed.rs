@@ -6,7 +6,7 @@ use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::scan::key_space;
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_restore_engine::{Error, Result};
-use etcdr_schemas::{Hidden, Sha256Digest};
+use etcdr_schemas::{NoProgress, Sha256Digest};
 use proptest::prelude::*;
 
 use crate::support::{
@@ -16,7 +16,7 @@ use crate::support::{
 /// Runs every read operation on a file and ignores the results.
 fn run_all_readers(bytes: &[u8]) {
     let Ok(db) = Db::open(bytes) else { return };
-    let _ = structure::check(&db, &Hidden);
+    let _ = structure::check(&db, &NoProgress);
     let _ = facts(&db);
     let _ = key_space(&db, None);
     if let Ok(buckets) = db.buckets() {

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::page::FREELIST;
 use etcdr_restore_engine::semantic::{self};
-use etcdr_restore_engine::stream::{Checked, Expected, SnapshotScanner};
+use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, SnapshotScanner};
 use etcdr_restore_engine::{Error, buckets, check, findings};
-use etcdr_schemas::Hidden;
+use etcdr_schemas::NoProgress;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Finding, Level};
 
@@ -525,8 +525,10 @@ fn findings_at_level(level: Level, snapshot: &TestSnapshot) -> Vec<Finding> {
     let TestSnapshot { file, manifest } = snapshot;
     match level {
         Level::Manifest | Level::Object => Vec::new(),
-        Level::Content => check::file(file.as_slice(), level, &Hidden).unwrap().content.findings,
-        Level::Structure => check::structure(file.as_slice(), &Hidden).unwrap().findings,
+        Level::Content => {
+            check::file(file.as_slice(), level, &NoProgress).unwrap().content.findings
+        }
+        Level::Structure => check::structure(file.as_slice(), &NoProgress).unwrap().findings,
         Level::Semantic => {
             let examined = examine_both(file.as_slice(), manifest.as_ref(), 2);
             examined.semantic.map(|semantic| semantic.findings).unwrap_or_default()
@@ -638,9 +640,10 @@ fn scanner_reports_a_leaf_with_the_wrong_page_type_as_lost() {
 fn checksum_mismatch_with_the_manifest_is_reported() {
     let file = with_digest(base_store().database(1024));
     let sha256 = etcdr_schemas::Sha256Digest::of(b"another file");
-    let expected = Expected { size: file.len() as u64, sha256, checked: Checked::Here };
+    let expected =
+        ExpectedChecksum { size: file.len() as u64, sha256, checked: HashVerifier::Here };
     let chunks = std::iter::once(Ok(bytes::Bytes::from(file)));
-    let content = check::content(chunks, Some(expected), &Hidden).unwrap();
+    let content = check::content(chunks, Some(expected), &NoProgress).unwrap();
     let codes: Vec<_> = content.findings.iter().map(|finding| finding.code.as_str()).collect();
     assert_eq!(codes, ["snapshot.manifest"]);
 }

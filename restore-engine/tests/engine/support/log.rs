@@ -73,7 +73,7 @@ impl WalBuilder {
 /// Writes `segment` as the first WAL segment in `dir`, and surveys the directory.
 pub(crate) fn write_and_survey(dir: &Path, segment: &[u8]) -> Survey {
     std::fs::write(dir.join(SEGMENT_NAME), segment).unwrap();
-    Survey::of(dir)
+    Survey::from_dir(dir)
 }
 
 /// Encodes a length-delimited protobuf field.

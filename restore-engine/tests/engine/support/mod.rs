@@ -15,7 +15,7 @@ use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::check::structure;
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::report::Finding;
-use etcdr_schemas::{Hidden, ReadAt, Revision, Sha256Digest};
+use etcdr_schemas::{NoProgress, ReadAt, Revision, Sha256Digest};
 
 /// A key and its value in a bbolt bucket.
 pub(crate) type Row = (Vec<u8>, Vec<u8>);
@@ -109,7 +109,7 @@ pub(crate) fn with_digest(mut db: Vec<u8>) -> Vec<u8> {
 
 /// Runs the structure check on a database and returns its findings.
 pub(crate) fn structure_findings(db: &[u8]) -> Vec<Finding> {
-    structure::check(&Db::open(db.to_vec()).unwrap(), &Hidden).unwrap()
+    structure::check(&Db::open(db.to_vec()).unwrap(), &NoProgress).unwrap()
 }
 
 /// Runs the structure check on a database and returns the codes of its findings.

@@ -20,7 +20,7 @@ use etcdr_restore_engine::status;
 use etcdr_schemas::pb::disk::KeyValue;
 use etcdr_schemas::{Revision, RunningSha256};
 use etcdr_tests::proxy::{Fault, Proxy};
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 use prost::Message as _;
 use serde_json::{Value, json};
 
@@ -198,7 +198,7 @@ pub(crate) fn measure_key_reads(
     repo: &BenchRepository,
     size: u64,
 ) -> anyhow::Result<Value> {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
     let run_via = |address: &str, args: &[&str]| {
         let mut command = repo.etcdr(settings);
@@ -220,12 +220,12 @@ pub(crate) fn measure_key_reads(
     for round in 0..rounds {
         // Sample keys from all parts of the file, assuming at most 5,000 bytes per pod.
         let (key, _) = pods::pod(size / 5000 * (round + 1) / rounds);
-        let bytes_before = proxy.moved();
+        let bytes_before = proxy.bytes_transferred();
         single_key.push(run_via(
             &proxy.address,
             &["snapshot", "get", "latest", std::str::from_utf8(&key)?],
         )?);
-        max_bytes_read = max_bytes_read.max(proxy.moved() - bytes_before);
+        max_bytes_read = max_bytes_read.max(proxy.bytes_transferred() - bytes_before);
         namespace.push(run_direct(&["snapshot", "get", "latest", "-n", "team-1"])?);
         semantic.push(run_direct(&["verify", "latest", "--level", "semantic"])?);
         if rounds > 1 {

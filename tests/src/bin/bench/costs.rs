@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use etcdr_node::{Client, ConnectOptions, EtcdBinary};
 use etcdr_tests::backup::files_under;
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -35,7 +35,7 @@ const SECONDS_PER_DAY: f64 = 86_400.0;
 
 /// An S3 server that counts requests in the two classes that S3 bills for.
 pub(crate) struct CountingBucket {
-    pub(crate) server: S3,
+    pub(crate) server: S3Server,
     writes: Arc<AtomicU64>,
     reads: Arc<AtomicU64>,
 }
@@ -61,7 +61,7 @@ impl CountingBucket {
             }
             None
         };
-        Self { server: S3::start_with(Arc::new(count_request), None), writes, reads }
+        Self { server: S3Server::start_with(Arc::new(count_request), None), writes, reads }
     }
 
     /// Returns the number of writes and lists, and the number of reads, since the server started.
@@ -116,7 +116,7 @@ impl Archiver {
 
     /// Returns the total records and bytes of the segments under `deltas/<kind>/`.
     fn segment_totals(&self, kind: &str) -> anyhow::Result<(u64, u64)> {
-        let root = self.bucket.server.bucket();
+        let root = self.bucket.server.bucket_dir();
         let prefix = format!("/deltas/{kind}/");
         let mut records = 0;
         let mut bytes = 0;

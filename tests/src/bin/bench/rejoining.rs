@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::MemberId;
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::node::Node;
 use etcdr_tests::versions;
 use serde_json::{Value, json};
@@ -62,9 +62,9 @@ fn run_in_subprocess(settings: &Settings, megabytes: u64, transfer: &str) -> any
 
 /// Measures one rejoin and prints the result as a line of JSON. `transfer` is `log` or `database`.
 pub(crate) async fn rejoin(megabytes: u64, transfer: &str) -> anyhow::Result<()> {
-    let fixture = Backup::new();
+    let fixture = BackupFixture::new();
     let version = versions::newest();
-    let mut nodes = Node::fleet(&fixture, version, &["a", "b", "c"]);
+    let mut nodes = Node::new_cluster(&fixture, version, &["a", "b", "c"]);
     for node in &mut nodes {
         node.config["node"]["on_data_loss"] = json!("join");
         let flags = &mut node.config["node"]["flags"];
@@ -74,12 +74,12 @@ pub(crate) async fn rejoin(megabytes: u64, transfer: &str) -> anyhow::Result<()>
         if transfer == "database" {
             flags["snapshot-count"] = json!(SNAPSHOT_COUNT);
         }
-        node.write();
+        node.write_config();
         node.start(&fixture);
     }
 
     let client = wait_for("a leader", async || {
-        let client = Client::connect(&ConnectOptions::new(&nodes[0].client)).await.ok()?;
+        let client = Client::connect(&ConnectOptions::new(&nodes[0].client_url)).await.ok()?;
         client.current_revision().await.ok().map(|_| client)
     });
     let client = client.await?;
@@ -87,8 +87,10 @@ pub(crate) async fn rejoin(megabytes: u64, transfer: &str) -> anyhow::Result<()>
     if transfer == "database" {
         put_changes(&client, RETAINED_RAFT_ENTRIES + 2 * SNAPSHOT_COUNT).await?;
     }
-    wait_for("the member is known", async || nodes[2].state("member.json").exists().then_some(()))
-        .await?;
+    wait_for("the member is known", async || {
+        nodes[2].state_file("member.json").exists().then_some(())
+    })
+    .await?;
 
     let voter_id = async |name: &str| -> Option<MemberId> {
         let members = client.member_list(true).await.ok()?;
@@ -101,7 +103,7 @@ pub(crate) async fn rejoin(megabytes: u64, transfer: &str) -> anyhow::Result<()>
     let size = std::fs::metadata(nodes[2].data_dir().join("member/snap/db"))?.len();
     std::fs::remove_dir_all(nodes[2].data_dir())?;
     // The stale status file still reports the node as running.
-    std::fs::remove_file(nodes[2].state("status.json"))?;
+    std::fs::remove_file(nodes[2].state_file("status.json"))?;
 
     let start = Instant::now();
     nodes[2].start(&fixture);

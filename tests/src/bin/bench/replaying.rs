@@ -20,7 +20,7 @@ use etcdr_operations::archive::finder::Finder;
 use etcdr_repository::{Identities, Repository, StoreOptions};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ClusterName;
-use etcdr_schemas::io::Hidden;
+use etcdr_schemas::io::NoProgress;
 use etcdr_schemas::report::History;
 use serde_json::{Value, json};
 
@@ -127,7 +127,7 @@ pub(crate) async fn replay(dir: &Path, name: &str, history: &str) -> anyhow::Res
 
     let history = if history == "all" { History::All } else { History::Current };
     let file = OutFile::create(&dir.join("moment.db"))?;
-    finder.write(&recovery_point, history, file, Arc::new(Hidden)).await?;
+    finder.write(&recovery_point, history, file, Arc::new(NoProgress)).await?;
     Ok(())
 }
 

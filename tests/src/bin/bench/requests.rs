@@ -68,7 +68,7 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
     results.push(("audit", count_requests(&["audit"])?));
 
     let mut agent = command(&["agent"]).spawn()?;
-    let per_run = average_requests_per_run(&bucket, &bucket.server.bucket());
+    let per_run = average_requests_per_run(&bucket, &bucket.server.bucket_dir());
     agent.kill()?;
     agent.wait()?;
     results.push(("tick", per_run?));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use etcdr_node::{Client, ConnectOptions, EtcdBinary};
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::fleet::get;
+use etcdr_tests::fleet::http_get;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
@@ -94,7 +94,7 @@ async fn measure_archive_delay(
             () = tokio::time::sleep(Duration::from_millis(100)) => {}
         }
 
-        let (_, metrics) = get(config.port, "/metrics");
+        let (_, metrics) = http_get(config.port, "/metrics");
         let age = metrics.lines().find(|line| line.starts_with("etcdr_stream_age_seconds"));
         let age = age.and_then(|line| line.rsplit(' ').next()?.parse().ok());
         max_age = max_age.max(age.unwrap_or(f64::INFINITY));

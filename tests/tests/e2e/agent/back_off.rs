@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, free_port};
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
@@ -23,7 +23,7 @@ mod timing {
     #[test]
     #[ignore = "extended: slow"]
     fn snapshot_pauses_while_etcd_is_unresponsive_and_completes_afterwards() {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
         write_bulk(&cluster, 91, 12);
 
@@ -35,25 +35,29 @@ mod timing {
             "rate_limit": "2MiB",
             "back_off": {"latency": "500ms", "every": "200ms", "max_pause": "3s"},
         });
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
 
-        agent.says(wording("log.snapshot-started"));
-        let bytes_at_start = proxy.moved();
-        until("the stream flows", || proxy.moved() > bytes_at_start + (3 << 20), || agent.said());
+        agent.wait_for_log(wording("log.snapshot-started"));
+        let bytes_at_start = proxy.bytes_transferred();
+        wait_until(
+            "the stream flows",
+            || proxy.bytes_transferred() > bytes_at_start + (3 << 20),
+            || agent.log(),
+        );
         assert!(
-            !agent.said().contains(wording("save.yields-to-etcd")),
+            !agent.log().contains(wording("save.yields-to-etcd")),
             "without a reason: {}",
-            agent.said()
+            agent.log()
         );
 
         for member in [1, 2] {
             cluster.signal_member(member, "STOP");
         }
-        agent.says(wording("save.yields-to-etcd"));
-        let bytes_before_pause = proxy.moved();
+        agent.wait_for_log(wording("save.yields-to-etcd"));
+        let bytes_before_pause = proxy.bytes_transferred();
         std::thread::sleep(Duration::from_secs(1));
-        let bytes_during_pause = proxy.moved() - bytes_before_pause;
+        let bytes_during_pause = proxy.bytes_transferred() - bytes_before_pause;
         for member in [1, 2] {
             cluster.signal_member(member, "CONT");
         }
@@ -62,9 +66,9 @@ mod timing {
             bytes_during_pause < 512 << 10,
             "{bytes_during_pause} bytes were taken in a second of a pause"
         );
-        assert_eq!(backup.ids().len(), 0, "{}", agent.said());
-        until("it is finished", || !backup.ids().is_empty(), || agent.said());
-        assert!(!agent.said().contains(wording("log.snapshot-failed")), "{}", agent.said());
-        backup.run(&["verify", "latest", "--level", "content"]).ok();
+        assert_eq!(backup.snapshot_ids().len(), 0, "{}", agent.log());
+        wait_until("it is finished", || !backup.snapshot_ids().is_empty(), || agent.log());
+        assert!(!agent.log().contains(wording("log.snapshot-failed")), "{}", agent.log());
+        backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
     }
 }

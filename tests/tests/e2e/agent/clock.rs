@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 use std::time::Duration;
 
 use chrono::Utc;
-use etcdr_agent::run::{self, Start};
+use etcdr_agent::run::{self, AgentOptions};
 use etcdr_operations::settings::Settings;
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, by_tick, until};
-use etcdr_tests::s3::S3;
+use etcdr_tests::fleet::{Agent, snapshots_by_tick, wait_until};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::json;
@@ -24,49 +24,55 @@ const SECONDS_PER_HOUR: i64 = 3600;
 
 #[test]
 fn clock_skew_raises_one_warning_and_snapshots_continue() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    s3.quirks.clock_behind.store(2 * SECONDS_PER_HOUR, Ordering::Relaxed);
+    s3.quirks.clock_lag_seconds.store(2 * SECONDS_PER_HOUR, Ordering::Relaxed);
 
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
     agent.start(&backup);
-    agent.says(wording("log.clock-skew"));
-    until("snapshots go on", || backup.ids().len() > 1, || agent.said());
-    until("it is ready", || agent.get("/readyz").0 == 200, || agent.get("/readyz").1);
+    agent.wait_for_log(wording("log.clock-skew"));
+    wait_until("snapshots go on", || backup.snapshot_ids().len() > 1, || agent.log());
+    wait_until(
+        "it is ready",
+        || agent.http_get("/readyz").0 == 200,
+        || agent.http_get("/readyz").1,
+    );
 
     let status = agent.status();
     let warnings = status["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 1, "one cause, one item: {status}");
     assert!(warnings[0]["code"] == "clock.skew" && warnings[0]["urgent"] == true, "{status}");
     let skew_message = wording_with("status.clock-ahead", &[&"120 min"]);
-    let page = agent.get("/").1.replace("&#39;", "'").replace("&#x27;", "'");
+    let page = agent.http_get("/").1.replace("&#39;", "'").replace("&#x27;", "'");
     assert!(page.contains(&skew_message) && page.contains("NTP"), "{page}");
 
-    let metrics = agent.get("/metrics").1;
+    let metrics = agent.http_get("/metrics").1;
     let skew_text = metrics.lines().find_map(|line| line.strip_prefix("etcdr_clock_skew_seconds "));
     let skew: f64 = skew_text.and_then(|text| text.parse().ok()).expect("a skew");
     assert!((skew - 7200.0).abs() < 10.0, "{skew}");
 
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let text = backup.run(&["status", "--agent", &socket]).ends_with(3).stdout_text();
+    let text = backup.run(&["status", "--agent", &socket]).assert_code(3).stdout_text();
     let urgent = format!("{}: {skew_message}", wording("status.urgent"));
     assert!(text.contains(&urgent) && text.contains("NTP"), "{text}");
 
-    s3.quirks.clock_behind.store(0, Ordering::Relaxed);
+    s3.quirks.clock_lag_seconds.store(0, Ordering::Relaxed);
     let has_no_warnings = || agent.status()["warnings"] == json!([]);
-    until("a clock that is right again is no item", has_no_warnings, || agent.status().to_string());
+    wait_until("a clock that is right again is no item", has_no_warnings, || {
+        agent.status().to_string()
+    });
 }
 
 /// Returns the arguments for an in-process agent whose clock is `offset` seconds ahead.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn start_args_with_clock_offset(settings: Settings, offset: &Arc<AtomicI64>) -> Start {
+fn start_args_with_clock_offset(settings: Settings, offset: &Arc<AtomicI64>) -> AgentOptions {
     let offset = Arc::clone(offset);
     let random = AtomicU32::new(1);
     let reloaded_settings = settings.clone();
 
-    Start {
+    AgentOptions {
         settings,
         load: Box::new(move || Ok(reloaded_settings.clone())),
         name: "jumper".to_owned(),
@@ -86,7 +92,7 @@ fn start_args_with_clock_offset(settings: Settings, offset: &Arc<AtomicI64>) -> 
 #[test]
 #[ignore = "extended: slow"]
 fn clock_jumps_in_either_direction_neither_repeat_nor_skip_runs() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     let config = etcdr_schemas::config::parse(json!({
@@ -106,24 +112,24 @@ fn clock_jumps_in_either_direction_neither_repeat_nor_skip_runs() {
     });
 
     let wait = || std::thread::sleep(Duration::from_secs(4));
-    until("the tick that was due is taken", || backup.ids().len() == 1, String::new);
+    wait_until("the tick that was due is taken", || backup.snapshot_ids().len() == 1, String::new);
     offset.store(SECONDS_PER_HOUR, Ordering::Relaxed);
-    until("the hour that is ahead is taken", || backup.ids().len() == 2, String::new);
+    wait_until("the hour that is ahead is taken", || backup.snapshot_ids().len() == 2, String::new);
 
     for offset_seconds in [0, -SECONDS_PER_HOUR, 0] {
         offset.store(offset_seconds, Ordering::Relaxed);
         wait();
-        assert_eq!(backup.ids().len(), 2, "at {offset_seconds} s");
+        assert_eq!(backup.snapshot_ids().len(), 2, "at {offset_seconds} s");
     }
 
     // Two hours ahead, a scheduled run is due that has no snapshot yet.
     offset.store(2 * SECONDS_PER_HOUR, Ordering::Relaxed);
-    until("it continues", || backup.ids().len() == 3, String::new);
-    assert!(by_tick(&backup).values().all(|ids| ids.len() == 1));
+    wait_until("it continues", || backup.snapshot_ids().len() == 3, String::new);
+    assert!(snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1));
 
     stop.send_replace(true);
     agent.join().unwrap().unwrap();
-    for id in backup.ids() {
-        backup.run(&["verify", &id, "--level", "content"]).ok();
+    for id in backup.snapshot_ids() {
+        backup.run(&["verify", &id, "--level", "content"]).assert_ok();
     }
 }

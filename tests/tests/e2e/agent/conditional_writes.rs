@@ -2,18 +2,18 @@
 
 use std::sync::atomic::Ordering;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::s3::S3;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
 /// The backend supports conditional writes during `init`, and starts to ignore the condition later.
 #[test]
 fn agent_detects_that_storage_ignores_conditional_writes() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
     let has_warning = |agent: &Agent| {
@@ -21,24 +21,24 @@ fn agent_detects_that_storage_ignores_conditional_writes() {
         warnings.as_array().unwrap().iter().any(|warning| warning["code"] == "store.unconditional")
     };
     let has_metric_value = |agent: &Agent, value: u8| {
-        agent.get("/metrics").1.contains(&format!("etcdr_store_keeps_condition{{}} {value}\n"))
+        agent.http_get("/metrics").1.contains(&format!("etcdr_store_keeps_condition{{}} {value}\n"))
     };
 
     agent.start(&backup);
-    until("it was tried", || has_metric_value(&agent, 1), || agent.said());
-    assert!(!has_warning(&agent) && !agent.said().contains(wording("log.conditional-writes-lost")));
+    wait_until("it was tried", || has_metric_value(&agent, 1), || agent.log());
+    assert!(!has_warning(&agent) && !agent.log().contains(wording("log.conditional-writes-lost")));
 
     s3.quirks.ignores_condition.store(true, Ordering::Relaxed);
     agent.start(&backup);
-    agent.says(wording("log.conditional-writes-lost"));
-    until("the metric says so", || has_metric_value(&agent, 0), || agent.said());
+    agent.wait_for_log(wording("log.conditional-writes-lost"));
+    wait_until("the metric says so", || has_metric_value(&agent, 0), || agent.log());
     assert!(has_warning(&agent), "{}", agent.status());
-    assert!(agent.get("/").1.contains(wording("status.conditional-writes-lost")));
-    let count_before = backup.ids().len();
-    until("it goes on", || backup.ids().len() > count_before, || agent.said());
+    assert!(agent.http_get("/").1.contains(wording("status.conditional-writes-lost")));
+    let count_before = backup.snapshot_ids().len();
+    wait_until("it goes on", || backup.snapshot_ids().len() > count_before, || agent.log());
 
     s3.quirks.ignores_condition.store(false, Ordering::Relaxed);
     agent.start(&backup);
-    until("it is kept again", || has_metric_value(&agent, 1), || agent.said());
+    wait_until("it is kept again", || has_metric_value(&agent, 1), || agent.log());
     assert!(!has_warning(&agent));
 }

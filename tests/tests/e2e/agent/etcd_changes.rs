@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt, free_port, initial_cluster};
-use etcdr_tests::fleet::{Agent, beside_each, by_tick, until};
-use etcdr_tests::process::{self, Running};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port, initial_cluster};
+use etcdr_tests::fleet::{Agent, agent_per_member, snapshots_by_tick, wait_until};
+use etcdr_tests::process::{self, BackgroundProcess};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
@@ -13,74 +13,82 @@ use etcdr_tests::workload::write_bulk;
 #[test]
 #[ignore = "extended: slow"]
 fn snapshots_resume_after_a_member_restarts() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let dir = PathBuf::from(backup.path("live"));
     let mut cluster = Cluster::new(versions::newest(), 1, &dir);
     cluster.ctl(&["put", "/a", "1"]);
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
     agent.start(&backup);
-    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
 
     cluster.kill();
-    agent.says(wording("log.snapshot-failed"));
+    agent.wait_for_log(wording("log.snapshot-failed"));
 
-    let count_before = backup.ids().len();
+    let count_before = backup.snapshot_ids().len();
     let members = cluster.members.clone();
     drop(cluster);
-    let cluster = Cluster::boot(versions::newest(), members, Extra::default());
+    let cluster = Cluster::from_members(versions::newest(), members, ClusterSettings::default());
     agent.config["etcd"]["endpoint"] = cluster.endpoint().into();
-    agent.write();
-    until("it continues", || backup.ids().len() > count_before + 1, || agent.said());
-    assert!(agent.process().alive());
+    agent.write_config();
+    wait_until("it continues", || backup.snapshot_ids().len() > count_before + 1, || agent.log());
+    assert!(agent.process().is_running());
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn agents_avoid_the_new_leader_after_leadership_moves() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 61, 2);
-    backup.watch(&cluster);
-    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    backup.use_cluster(&cluster);
+    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
     agents.iter_mut().for_each(|agent| agent.start(&backup));
 
     for _ in 0..3 {
-        let count_before = backup.ids().len();
-        until("a snapshot", || backup.ids().len() > count_before, || agents[0].said());
+        let count_before = backup.snapshot_ids().len();
+        wait_until("a snapshot", || backup.snapshot_ids().len() > count_before, || agents[0].log());
 
         let leader = leader_endpoint(&cluster);
         let successor = cluster.endpoints.iter().find(|endpoint| **endpoint != leader).unwrap();
-        let status = cluster.ask_at(successor, &["endpoint", "status"]);
+        let status = cluster.ctl_json_at(successor, &["endpoint", "status"]);
         let successor_id =
             format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
-        cluster.ctl_at(&leader, &["move-leader", &successor_id]).ok();
+        cluster.ctl_at(&leader, &["move-leader", &successor_id]).assert_ok();
 
         // A scheduled run may be in progress. From the next run on, the new leader's agent waits
         // for the other agents.
-        let count_before = backup.ids().len();
-        until("four more", || backup.ids().len() >= count_before + 4, || agents[0].said());
-        assert!(recent_snapshots_avoid_member(&backup, &successor_id), "{}", agents[0].said());
-        let cluster_status = cluster.ask_at(cluster.endpoint(), &["endpoint", "status"]);
+        let count_before = backup.snapshot_ids().len();
+        wait_until(
+            "four more",
+            || backup.snapshot_ids().len() >= count_before + 4,
+            || agents[0].log(),
+        );
+        assert!(recent_snapshots_avoid_member(&backup, &successor_id), "{}", agents[0].log());
+        let cluster_status = cluster.ctl_json_at(cluster.endpoint(), &["endpoint", "status"]);
         assert_eq!(
             format!("{:x}", cluster_status[0]["Status"]["leader"].as_u64().unwrap()),
             successor_id
         );
     }
 
-    assert!(by_tick(&backup).values().all(|ids| ids.len() == 1), "{:?}", by_tick(&backup));
+    assert!(
+        snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1),
+        "{:?}",
+        snapshots_by_tick(&backup)
+    );
 }
 
 /// Returns `true` if none of the three newest snapshots was taken from the member with this ID.
-fn recent_snapshots_avoid_member(backup: &Backup, member: &str) -> bool {
-    backup.ids().iter().take(3).all(|id| {
-        let details = backup.json(&["snapshot", "show", id]);
+fn recent_snapshots_avoid_member(backup: &BackupFixture, member: &str) -> bool {
+    backup.snapshot_ids().iter().take(3).all(|id| {
+        let details = backup.run_json(&["snapshot", "show", id]);
         details["manifest"]["source"]["member_id"] != member
     })
 }
 
 fn leader_endpoint(cluster: &Cluster) -> String {
     let is_leader = |endpoint: &&String| {
-        let status = cluster.ask_at(endpoint, &["endpoint", "status"]);
+        let status = cluster.ctl_json_at(endpoint, &["endpoint", "status"]);
         let status = &status[0]["Status"];
         status["leader"] == status["header"]["member_id"]
     };
@@ -90,29 +98,33 @@ fn leader_endpoint(cluster: &Cluster) -> String {
 #[test]
 #[ignore = "extended: slow"]
 fn agents_continue_when_a_member_is_removed_and_replaced() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
-    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    backup.use_cluster(&cluster);
+    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
     agents.iter_mut().for_each(|agent| agent.start(&backup));
-    until("a snapshot", || !backup.ids().is_empty(), || agents[0].said());
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agents[0].log());
 
     let removed_endpoint = cluster.endpoints[2].clone();
-    let status = cluster.ask_at(&removed_endpoint, &["endpoint", "status"]);
+    let status = cluster.ctl_json_at(&removed_endpoint, &["endpoint", "status"]);
     let removed_id = format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
     // etcd rejects the removal until the members have been connected for a few seconds.
     let try_remove =
         || cluster.ctl_at(cluster.endpoint(), &["member", "remove", &removed_id]).code == 0;
-    until("the member is removed", try_remove, String::new);
-    let count_before = backup.ids().len();
-    until("it continues", || backup.ids().len() > count_before + 2, || agents[0].said());
+    wait_until("the member is removed", try_remove, String::new);
+    let count_before = backup.snapshot_ids().len();
+    wait_until(
+        "it continues",
+        || backup.snapshot_ids().len() > count_before + 2,
+        || agents[0].log(),
+    );
     assert_eq!(started_members_in_latest_snapshot(&backup), 2);
 
     let client_url = format!("http://127.0.0.1:{}", free_port());
-    let new_member = MemberAt::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
-    let add_args = ["member", "add", "m9", "--peer-urls", &new_member.peer];
-    until(
+    let new_member = TestMember::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
+    let add_args = ["member", "add", "m9", "--peer-urls", &new_member.peer_url];
+    wait_until(
         "a member is added",
         || cluster.ctl_at(cluster.endpoint(), &add_args).code == 0,
         String::new,
@@ -124,30 +136,30 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
     etcd.args(["--name", "m9", "--data-dir", &dir, "--initial-cluster-state", "existing"]);
     etcd.args([
         "--listen-peer-urls",
-        &new_member.peer,
+        &new_member.peer_url,
         "--initial-advertise-peer-urls",
-        &new_member.peer,
+        &new_member.peer_url,
     ]);
     etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
     etcd.args(["--initial-cluster", &initial_cluster(&all_members)]);
-    let _etcd = Running::start(&mut etcd, &backup.dir().join("m9.log"));
+    let _etcd = BackgroundProcess::start(&mut etcd, &backup.dir().join("m9.log"));
 
     let mut new_agent = Agent::new(&backup, "a9", &client_url, "@every 2s");
     new_agent.start(&backup);
-    until(
+    wait_until(
         "three members are saved",
         || started_members_in_latest_snapshot(&backup) == 3,
-        || new_agent.said(),
+        || new_agent.log(),
     );
-    new_agent.says(wording("log.schedule-run-by-other-agent"));
-    assert!(by_tick(&backup).values().all(|ids| ids.len() == 1));
+    new_agent.wait_for_log(wording("log.schedule-run-by-other-agent"));
+    assert!(snapshots_by_tick(&backup).values().all(|ids| ids.len() == 1));
     for agent in agents.iter_mut().chain([&mut new_agent]) {
-        assert!(agent.process().alive(), "{}", agent.said());
+        assert!(agent.process().is_running(), "{}", agent.log());
     }
 }
 
-fn started_members_in_latest_snapshot(backup: &Backup) -> usize {
-    let details = backup.json(&["snapshot", "show", "latest"]);
+fn started_members_in_latest_snapshot(backup: &BackupFixture) -> usize {
+    let details = backup.run_json(&["snapshot", "show", "latest"]);
     let members = details["manifest"]["members"].as_array().unwrap();
     // A member that has been added but has not started yet has no name.
     members.iter().filter(|member| member["name"] != "").count()

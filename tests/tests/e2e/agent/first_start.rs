@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::wording::wording;
 use serde_json::json;
 
@@ -11,23 +11,23 @@ use crate::one_member_cluster;
 
 #[test]
 fn overdue_run_logs_the_snapshot_that_it_reuses() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "first", cluster.endpoint(), "@yearly");
     agent.config["schedules"] =
         json!([{"name": "one", "cron": "@yearly"}, {"name": "two", "cron": "@yearly"}]);
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
-    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
-    let id = backup.ids().remove(0);
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
+    let id = backup.snapshot_ids().remove(0);
     let mentions_run_and_snapshot = |line: &str| line.contains("tick") && line.contains(&id);
-    until(
+    wait_until(
         "the reuse is logged",
-        || agent.said().lines().any(mentions_run_and_snapshot),
-        || agent.said(),
+        || agent.log().lines().any(mentions_run_and_snapshot),
+        || agent.log(),
     );
-    assert_eq!(backup.ids().len(), 1, "{}", agent.said());
+    assert_eq!(backup.snapshot_ids().len(), 1, "{}", agent.log());
 }
 
 mod timing {
@@ -38,24 +38,24 @@ mod timing {
     #[test]
     #[ignore = "extended: slow"]
     fn agent_waits_quietly_for_init_and_then_archives_promptly() {
-        let mut backup = Backup::without_repository();
+        let mut backup = BackupFixture::without_repository();
         let cluster = one_member_cluster(&mut backup);
         let mut agent = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
         agent.config["stream"] = json!({"enabled": true});
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
-        agent.says(wording("log.repository-unusable"));
+        agent.wait_for_log(wording("log.repository-unusable"));
         std::thread::sleep(Duration::from_secs(17));
 
-        let log = agent.said();
+        let log = agent.log();
         // One warning is for the repository, and one for the change archive.
         assert_eq!(log.matches("WARN").count(), 2, "{log}");
         assert!(log.contains("repository.url") && !log.contains("--repository"), "{log}");
 
-        backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+        backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
         let initialized_at = Instant::now();
         let is_archiving = || agent.status()["stream"]["until"].is_string();
-        until("changes are archived", is_archiving, || agent.said());
-        assert!(initialized_at.elapsed() < Duration::from_secs(11), "{}", agent.said());
+        wait_until("changes are archived", is_archiving, || agent.log());
+        assert!(initialized_at.elapsed() < Duration::from_secs(11), "{}", agent.log());
     }
 }

@@ -5,9 +5,9 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
@@ -17,20 +17,20 @@ use serde_json::{Value, json};
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// Starts an agent that has one host file and a schedule that runs only once during the test.
-fn start_agent(backup: &Backup, name: &str, endpoint: &str) -> Agent {
+fn start_agent(backup: &BackupFixture, name: &str, endpoint: &str) -> Agent {
     fs::write(backup.path(&format!("{name}.key")), "first").unwrap();
     let mut agent = Agent::new(backup, name, endpoint, "@yearly");
     agent.config["files"] = json!([backup.path(&format!("{name}.key"))]);
     agent.config["agent"]["takeover"] = "1s".into();
-    agent.write();
+    agent.write_config();
     agent.start(backup);
     agent
 }
 
 /// Returns the IDs of the snapshots that contain the files of `host`, newest first.
-fn snapshots_with_host_files(backup: &Backup, host: &str) -> Vec<String> {
-    let keys = backup.objects().into_iter().filter(|key| key.contains("/manifests/"));
-    let texts = keys.filter_map(|key| fs::read(backup.object(&key)).ok());
+fn snapshots_with_host_files(backup: &BackupFixture, host: &str) -> Vec<String> {
+    let keys = backup.object_keys().into_iter().filter(|key| key.contains("/manifests/"));
+    let texts = keys.filter_map(|key| fs::read(backup.object_path(&key)).ok());
     let manifests = texts.filter_map(|text| serde_json::from_slice::<Value>(&text).ok());
     let host_manifests = manifests.filter(|manifest| manifest["files"]["host"] == host);
 
@@ -42,23 +42,23 @@ fn snapshots_with_host_files(backup: &Backup, host: &str) -> Vec<String> {
 
 /// Returns `true` if the scheduled run has finished. A snapshot taken for host files can also
 /// satisfy an overdue run, so only the run's lock shows this.
-fn is_scheduled_run_done(backup: &Backup) -> bool {
-    let lock_keys = backup.objects().into_iter().filter(|key| key.contains("/claims/often"));
-    let mut texts = lock_keys.filter_map(|key| fs::read_to_string(backup.object(&key)).ok());
+fn is_scheduled_run_done(backup: &BackupFixture) -> bool {
+    let lock_keys = backup.object_keys().into_iter().filter(|key| key.contains("/claims/often"));
+    let mut texts = lock_keys.filter_map(|key| fs::read_to_string(backup.object_path(&key)).ok());
     texts.any(|text| text.contains("\"done\""))
 }
 
 /// Exports the host files of snapshot `id` and returns the contents of the file of `host`.
-fn export_host_file(backup: &Backup, id: &str, host: &str) -> String {
+fn export_host_file(backup: &BackupFixture, id: &str, host: &str) -> String {
     let export_dir = backup.path(&format!("export-{id}"));
-    backup.run(&["snapshot", "export", id, "--files", &export_dir]).ok();
+    backup.run(&["snapshot", "export", id, "--files", &export_dir]).assert_ok();
     fs::read_to_string(format!("{export_dir}{}", backup.path(&format!("{host}.key")))).unwrap()
 }
 
 #[test]
 #[ignore = "extended: three agents"]
 fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(newest(), 3, &backup.dir().join("live"));
     let hosts = ["cp1", "cp2", "cp3"];
     let start = |(host, endpoint): (&str, &String)| start_agent(&backup, host, endpoint);
@@ -66,8 +66,8 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
     let counts = || hosts.map(|host| snapshots_with_host_files(&backup, host).len());
     let describe_counts = || format!("{:?}", counts());
 
-    until("every host is saved", || !counts().contains(&0), describe_counts);
-    until("the tick is done", || is_scheduled_run_done(&backup), describe_counts);
+    wait_until("every host is saved", || !counts().contains(&0), describe_counts);
+    wait_until("the tick is done", || is_scheduled_run_done(&backup), describe_counts);
     sleep(QUIET_TIME);
     let initial_counts = counts();
     assert!(
@@ -77,7 +77,7 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
 
     agents[2].start(&backup);
     fs::write(backup.path("cp2.key"), "second").unwrap();
-    until("the change is saved", || counts()[1] > initial_counts[1], describe_counts);
+    wait_until("the change is saved", || counts()[1] > initial_counts[1], describe_counts);
     sleep(QUIET_TIME);
     assert_eq!(
         counts(),
@@ -89,8 +89,8 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
         "second"
     );
 
-    backup.run(&["prune", "--keep-last", "1", "--grace", "1h"]).ok();
-    until("every host is saved again", || counts() == [1, 1, 1], describe_counts);
+    backup.run(&["prune", "--keep-last", "1", "--grace", "1h"]).assert_ok();
+    wait_until("every host is saved again", || counts() == [1, 1, 1], describe_counts);
     assert_eq!(
         export_host_file(&backup, &snapshots_with_host_files(&backup, "cp3")[0], "cp3"),
         "first"
@@ -100,11 +100,11 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
 #[test]
 #[ignore = "extended: observes a period without snapshots"]
 fn constantly_changing_or_unsavable_files_cause_no_flood_of_snapshots() {
-    let changing = Backup::new();
-    let mut unencrypted = Backup::new();
+    let changing = BackupFixture::new();
+    let mut unencrypted = BackupFixture::new();
     unencrypted.repository = format!("file://{}", unencrypted.path("plain"));
-    unencrypted.set("ETCDR_REPOSITORY", &unencrypted.repository.clone());
-    unencrypted.run(&["init", "--no-encryption", "--warnings-ok"]).ok();
+    unencrypted.set_env("ETCDR_REPOSITORY", &unencrypted.repository.clone());
+    unencrypted.run(&["init", "--no-encryption", "--warnings-ok"]).assert_ok();
     let cluster = Cluster::new(newest(), 1, &changing.dir().join("live"));
     let agents =
         [&changing, &unencrypted].map(|backup| start_agent(backup, "cp1", cluster.endpoint()));
@@ -118,8 +118,8 @@ fn constantly_changing_or_unsavable_files_cause_no_flood_of_snapshots() {
 
     let extra_snapshots = agents
         .each_ref()
-        .map(|agent| agent.said().matches(wording("log.snapshot-for-host-files")).count());
-    assert!((1..=3).contains(&extra_snapshots[0]), "{}", agents[0].said());
-    assert_eq!(extra_snapshots[1], 0, "{}", agents[1].said());
-    assert_eq!(unencrypted.ids().len(), 1);
+        .map(|agent| agent.log().matches(wording("log.snapshot-for-host-files")).count());
+    assert!((1..=3).contains(&extra_snapshots[0]), "{}", agents[0].log());
+    assert_eq!(extra_snapshots[1], 0, "{}", agents[1].log());
+    assert_eq!(unencrypted.snapshot_ids().len(), 1);
 }

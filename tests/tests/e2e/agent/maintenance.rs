@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use etcdr_node::{Client, ConnectOptions};
-use etcdr_tests::backup::{Backup, assert_valid};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::Running;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::BackgroundProcess;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
@@ -20,17 +20,17 @@ use etcdr_tests::workload::write_bulk;
 use serde_json::json;
 
 /// Starts a single-member cluster with one key and points the commands of `backup` at it.
-fn start_cluster(backup: &mut Backup) -> Cluster {
+fn start_cluster(backup: &mut BackupFixture) -> Cluster {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster
 }
 
 /// After a restore or a long downtime, every schedule has missed a run.
 #[test]
 fn one_snapshot_satisfies_all_overdue_schedules() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "overdue", cluster.endpoint(), "0 0 1 1 *");
     let template = agent.config["schedules"][0].clone();
@@ -42,55 +42,57 @@ fn one_snapshot_satisfies_all_overdue_schedules() {
         schedule
     });
     agent.config["schedules"] = overdue_schedules.collect();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
     let finished_runs = || {
-        let lock_keys = backup.objects().into_iter().filter(|key| key.contains("/claims/overdue"));
-        let texts = lock_keys.filter_map(|key| std::fs::read_to_string(backup.object(&key)).ok());
+        let lock_keys =
+            backup.object_keys().into_iter().filter(|key| key.contains("/claims/overdue"));
+        let texts =
+            lock_keys.filter_map(|key| std::fs::read_to_string(backup.object_path(&key)).ok());
         texts.filter(|text| text.contains("\"done\"")).count()
     };
-    until("every schedule has its tick", || finished_runs() == 3, || agent.said());
-    assert_eq!(backup.ids().len(), 1, "{}", agent.said());
+    wait_until("every schedule has its tick", || finished_runs() == 3, || agent.log());
+    assert_eq!(backup.snapshot_ids().len(), 1, "{}", agent.log());
 }
 
 #[test]
 fn the_retention_is_carried_out_on_its_schedule() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "prune", cluster.endpoint(), "@every 1s");
     agent.config["retention"] = json!({"keep_last": 3});
     agent.config["prune"] = json!({"cron": "@every 2s", "grace": "1s"});
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
-    agent.says(wording("log.pruned"));
+    agent.wait_for_log(wording("log.pruned"));
     let saved_count = std::cell::Cell::new(0);
-    until(
+    wait_until(
         "many were taken and few stay",
         || {
-            saved_count.set(agent.said().matches(wording("log.snapshot-saved")).count());
-            saved_count.get() >= 10 && backup.ids().len() <= 6
+            saved_count.set(agent.log().matches(wording("log.snapshot-saved")).count());
+            saved_count.get() >= 10 && backup.snapshot_ids().len() <= 6
         },
-        || agent.said(),
+        || agent.log(),
     );
 
     agent.process().signal("TERM");
     agent.process().wait();
     // The snapshots that remain are complete.
-    for id in backup.ids() {
+    for id in backup.snapshot_ids() {
         // A snapshot whose neighbor was pruned may verify with a warning (exit code 3).
         let output = backup.run(&["verify", &id, "--level", "content"]);
         assert!([0, 3].contains(&output.code), "{}", output.stderr);
     }
 
-    let plan = backup.json(&["prune", "--dry-run", "--keep-last", "1"]);
+    let plan = backup.run_json(&["prune", "--dry-run", "--keep-last", "1"]);
     assert_eq!(plan["dry_run"], true);
 }
 
 #[test]
 fn history_is_compacted_on_its_schedule() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     for n in 0..40 {
         cluster.ctl(&["put", "/a", &n.to_string()]);
@@ -98,9 +100,9 @@ fn history_is_compacted_on_its_schedule() {
 
     let mut agent = Agent::new(&backup, "compact", cluster.endpoint(), "@hourly");
     agent.config["maintenance"]["compact"] = json!({"cron": "@every 1s", "keep_revisions": 10});
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    agent.says(wording("log.compacted"));
+    agent.wait_for_log(wording("log.compacted"));
 
     let revision = cluster.revision();
     let compacted_rev_flag = format!("--rev={}", revision - 20);
@@ -113,52 +115,59 @@ fn history_is_compacted_on_its_schedule() {
 
 #[test]
 fn admin_socket_serves_status_save_pause_and_defragment() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "asked", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["retention"] = json!({"keep_last": 1});
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    agent.says(wording("log.starting"));
+    agent.wait_for_log(wording("log.starting"));
 
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
     let run_on_agent = |args: &[&str]| backup.run(&[args, &["--agent", &socket]].concat());
-    until("it answers", || run_on_agent(&["status"]).code != 1, || agent.said());
+    wait_until("it answers", || run_on_agent(&["status"]).code != 1, || agent.log());
 
-    let id = run_on_agent(&["snapshot", "save"]).ok().stdout_text().trim().to_owned();
-    assert_eq!(backup.ids(), std::slice::from_ref(&id));
-    let status = run_on_agent(&["status", "--output", "json"]).ok().json();
-    assert_valid(&status);
+    let id = run_on_agent(&["snapshot", "save"]).assert_ok().stdout_text().trim().to_owned();
+    assert_eq!(backup.snapshot_ids(), std::slice::from_ref(&id));
+    let status = run_on_agent(&["status", "--output", "json"]).assert_ok().json();
+    assert_matches_schema(&status);
     assert_eq!(status["newest"]["id"], id, "{status}");
 
-    assert_eq!(run_on_agent(&["agent", "pause"]).ok().stdout_text().trim(), "often");
+    assert_eq!(run_on_agent(&["agent", "pause"]).assert_ok().stdout_text().trim(), "often");
     let status = run_on_agent(&["status", "--output", "json"]).json();
     assert_eq!(status["schedules"][0]["paused"], true, "{status}");
-    assert_eq!(run_on_agent(&["agent", "resume", "often"]).ok().stdout_text().trim(), "often");
+    assert_eq!(
+        run_on_agent(&["agent", "resume", "often"]).assert_ok().stdout_text().trim(),
+        "often"
+    );
 
-    let output = run_on_agent(&["agent", "defragment", "--force"]).ok().stdout_text();
+    let output = run_on_agent(&["agent", "defragment", "--force"]).assert_ok().stdout_text();
     assert!(output.contains(wording("defragment.sizes")), "{output}");
 
-    assert_eq!(agent.get("/livez").0, 200);
-    until("it is ready", || agent.get("/readyz").0 == 200, || agent.get("/readyz").1);
-    assert!(agent.get("/").1.contains(wording("page.newest-snapshot")));
+    assert_eq!(agent.http_get("/livez").0, 200);
+    wait_until(
+        "it is ready",
+        || agent.http_get("/readyz").0 == 200,
+        || agent.http_get("/readyz").1,
+    );
+    assert!(agent.http_get("/").1.contains(wording("page.newest-snapshot")));
 
     let metadata = std::fs::metadata(socket.trim_start_matches("unix://")).unwrap();
     let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions());
     assert_eq!(mode & 0o777, 0o600);
 
     drop(cluster);
-    until("it cannot save now", || agent.get("/readyz").0 == 503, || agent.said());
-    assert_eq!(agent.get("/livez").0, 200, "etcd is down, the agent is not");
+    wait_until("it cannot save now", || agent.http_get("/readyz").0 == 503, || agent.log());
+    assert_eq!(agent.http_get("/livez").0, 200, "etcd is down, the agent is not");
 }
 
 /// Starts a two-member cluster with `mebibytes` of data, and configures an agent for each member.
 /// The agents are not started, and take snapshots only on request.
-fn two_members_with_agents(backup: &mut Backup, mebibytes: usize) -> (Cluster, [Agent; 2]) {
+fn two_members_with_agents(backup: &mut BackupFixture, mebibytes: usize) -> (Cluster, [Agent; 2]) {
     let cluster = Cluster::new(versions::newest(), 2, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 61, mebibytes);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let agents = [0, 1].map(|n| {
         let mut agent = Agent::new(backup, &format!("a{n}"), &cluster.endpoints[n], "@yearly");
         agent.config["schedules"][0]["on_start"] = "wait".into();
@@ -172,34 +181,34 @@ fn admin_socket(agent: &Agent) -> String {
 }
 
 /// Starts the agent and waits until its admin socket responds.
-fn start_and_wait(agent: &mut Agent, backup: &Backup) {
-    agent.write();
+fn start_and_wait(agent: &mut Agent, backup: &BackupFixture) {
+    agent.write_config();
     agent.start(backup);
     let status_args = ["status", "--agent", &admin_socket(agent)];
-    until("it answers", || backup.run(&status_args).code != 1, || agent.said());
+    wait_until("it answers", || backup.run(&status_args).code != 1, || agent.log());
 }
 
 /// Starts an `etcdr` command in the background and writes its output to the file `name`.
-fn spawn_with_log(backup: &Backup, name: &str, args: &[&str]) -> Running {
-    Running::start(&mut backup.command(args), &PathBuf::from(backup.path(name)))
+fn spawn_with_log(backup: &BackupFixture, name: &str, args: &[&str]) -> BackgroundProcess {
+    BackgroundProcess::start(&mut backup.command(args), &PathBuf::from(backup.path(name)))
 }
 
 /// Requests a defragmentation round, asserts that the command exits with `code`, and returns its
 /// stdout.
-fn defragment(backup: &Backup, agent: &Agent, code: i32) -> String {
+fn defragment(backup: &BackupFixture, agent: &Agent, code: i32) -> String {
     let args = ["agent", "defragment", "--force", "--agent", &admin_socket(agent)];
-    backup.run(&args).ends_with(code).stdout_text()
+    backup.run(&args).assert_code(code).stdout_text()
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn snapshot_blocks_defragmentation_by_other_agents_until_its_agent_dies() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 24);
     first.config["schedules"][0]["on_start"] = "overdue".into();
     first.config["capture"]["rate_limit"] = "1MiB".into();
     start_and_wait(&mut first, &backup);
-    first.says(wording("log.snapshot-started"));
+    first.wait_for_log(wording("log.snapshot-started"));
     start_and_wait(&mut second, &backup);
 
     let output = defragment(&backup, &second, 1);
@@ -207,8 +216,8 @@ fn snapshot_blocks_defragmentation_by_other_agents_until_its_agent_dies() {
         output.contains(&wording_with("defragment.blocked-by-agent", &[&"a0", &"often"])),
         "{output}"
     );
-    assert!(!second.said().contains(wording("log.defragmented")), "{}", second.said());
-    assert!(!first.said().contains(wording("log.snapshot-saved")), "too fast to be a test");
+    assert!(!second.log().contains(wording("log.defragmented")), "{}", second.log());
+    assert!(!first.log().contains(wording("log.snapshot-saved")), "too fast to be a test");
 
     first.kill();
     // The killed agent does not release its lock, which stays valid for one more takeover period.
@@ -222,7 +231,7 @@ fn snapshot_blocks_defragmentation_by_other_agents_until_its_agent_dies() {
 #[test]
 #[ignore = "extended: slow"]
 fn a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 16);
     first.config["schedules"][0]["on_start"] = "overdue".into();
     first.config["capture"]["rate_limit"] = "1MiB".into();
@@ -230,25 +239,25 @@ fn a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later() {
         "cron": "@every 10s", "min_size": "1MiB", "min_fragmentation": 0.0, "pause": "0s",
     });
     start_and_wait(&mut first, &backup);
-    first.says(wording("log.snapshot-started"));
+    first.wait_for_log(wording("log.snapshot-started"));
     start_and_wait(&mut second, &backup);
 
-    second.says(&wording_with("defragment.blocked-by-agent", &[&"a0", &"often"]));
+    second.wait_for_log(&wording_with("defragment.blocked-by-agent", &[&"a0", &"often"]));
     let is_defragmented_after_snapshot = || {
-        let is_defragmented = second.said().contains(wording("log.defragmented"));
+        let is_defragmented = second.log().contains(wording("log.defragmented"));
         // Read the first agent's log last, so that it includes any save that preceded the round.
-        let is_saved = first.said().contains(wording("log.snapshot-saved"));
-        assert!(is_saved || !is_defragmented, "{}\n{}", first.said(), second.said());
+        let is_saved = first.log().contains(wording("log.snapshot-saved"));
+        assert!(is_saved || !is_defragmented, "{}\n{}", first.log(), second.log());
         is_defragmented
     };
-    until("it is defragmented", is_defragmented_after_snapshot, || second.said());
+    wait_until("it is defragmented", is_defragmented_after_snapshot, || second.log());
 }
 
 fn member_is_not_defragmented_while_it_streams_a_snapshot(version: &EtcdVersion) {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 62, 24);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let mut agent = Agent::new(&backup, "a0", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     start_and_wait(&mut agent, &backup);
@@ -266,7 +275,7 @@ fn member_is_not_defragmented_while_it_streams_a_snapshot(version: &EtcdVersion)
         "{} {output}",
         version.text()
     );
-    assert!(!agent.said().contains(wording("log.defragmented")), "{}", agent.said());
+    assert!(!agent.log().contains(wording("log.defragmented")), "{}", agent.log());
 
     drop(stream);
     drop(runtime);
@@ -278,7 +287,7 @@ test_each_version!(member_is_not_defragmented_while_it_streams_a_snapshot);
 /// The agent calls the heartbeat URL after each successful snapshot, and never reveals the URL.
 #[test]
 fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
 
     let request_count = Arc::new(AtomicUsize::new(0));
@@ -309,32 +318,32 @@ fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
     std::fs::write(&url_file, format!("http://{address}/ping/hunter2\n")).unwrap();
     let mut agent = Agent::new(&backup, "beat", cluster.endpoint(), "@every 1s");
     agent.config["watch"] = json!({"heartbeat_url_file": url_file});
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    until("it is notified", || request_count.load(Ordering::Relaxed) >= 2, || agent.said());
+    wait_until("it is notified", || request_count.load(Ordering::Relaxed) >= 2, || agent.log());
 
     status_code.store(500, Ordering::Relaxed);
-    agent.says(wording("log.heartbeat-failed"));
-    assert!(!agent.said().contains("hunter2"), "{}", agent.said());
-    let metrics = agent.get("/metrics").1;
+    agent.wait_for_log(wording("log.heartbeat-failed"));
+    assert!(!agent.log().contains("hunter2"), "{}", agent.log());
+    let metrics = agent.http_get("/metrics").1;
     assert!(!metrics.contains("hunter2"));
 }
 
 #[test]
 fn rejected_reload_sets_a_metric_that_has_an_alert_rule() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "alert", cluster.endpoint(), "@hourly");
     agent.start(&backup);
-    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
 
-    std::fs::write(agent.file(), "nonsense: true").unwrap();
+    std::fs::write(agent.config_file(), "nonsense: true").unwrap();
     agent.process().signal("HUP");
-    agent.says(wording("log.config-rejected"));
+    agent.wait_for_log(wording("log.config-rejected"));
     let status = agent.status();
     assert!(!status["refused_config"].as_array().unwrap().is_empty(), "{status}");
 
-    let metrics = agent.get("/metrics").1;
+    let metrics = agent.http_get("/metrics").1;
     let alerts = std::fs::read_to_string(
         std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/prometheus/alerts.yaml"),
     )
@@ -348,13 +357,13 @@ fn rejected_reload_sets_a_metric_that_has_an_alert_rule() {
 /// The test receives the agent's notifications on its own socket, which stands in for systemd.
 #[test]
 fn agent_notifies_systemd_of_readiness_liveness_and_shutdown() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let path = backup.path("notify");
     let notify_socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     notify_socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    backup.set("NOTIFY_SOCKET", &path);
-    backup.set("WATCHDOG_USEC", "2000000");
+    backup.set_env("NOTIFY_SOCKET", &path);
+    backup.set_env("WATCHDOG_USEC", "2000000");
     let mut agent = Agent::new(&backup, "unit", cluster.endpoint(), "@hourly");
     agent.start(&backup);
 
@@ -376,7 +385,7 @@ fn agent_notifies_systemd_of_readiness_liveness_and_shutdown() {
     wait_for_message("WATCHDOG=1");
     agent.process().signal("TERM");
     wait_for_message("STOPPING=1");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
 }
 
 mod timing {
@@ -385,7 +394,7 @@ mod timing {
     #[test]
     #[ignore = "extended: slow"]
     fn snapshot_waits_for_defragmentation_and_waiting_agent_stops_promptly() {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 2);
         second.config["maintenance"]["defragment"] = json!({"cron": "@yearly", "pause": "6s"});
         start_and_wait(&mut first, &backup);
@@ -394,14 +403,14 @@ mod timing {
         let round_args = ["agent", "defragment", "--force", "--agent", &admin_socket(&second)];
         let save_args = ["snapshot", "save", "--wide", "--agent", &admin_socket(&first)];
         let wait_for_defragmented = |agent: &Agent, count: usize| {
-            let has_count = || agent.said().matches(wording("log.defragmented")).count() == count;
-            until("a member is defragmented", has_count, || agent.said());
+            let has_count = || agent.log().matches(wording("log.defragmented")).count() == count;
+            wait_until("a member is defragmented", has_count, || agent.log());
         };
 
         let mut round_process = spawn_with_log(&backup, "round", &round_args);
         wait_for_defragmented(&second, 1);
         let mut save_process = spawn_with_log(&backup, "save", &save_args);
-        first.says(wording("log.snapshot-waits-for-defragmentation"));
+        first.wait_for_log(wording("log.snapshot-waits-for-defragmentation"));
         wait_for_defragmented(&second, 2);
         assert_eq!(
             (round_process.wait(), save_process.wait()),
@@ -413,7 +422,7 @@ mod timing {
 
         // Log lines start with a timestamp, so comparing them shows that the round finished first.
         let last_log_line = |agent: &Agent, message: &str| {
-            let log = agent.said();
+            let log = agent.log();
             log.lines().rfind(|line| line.contains(message)).unwrap().to_owned()
         };
         let snapshot_started = last_log_line(&first, wording("log.snapshot-started"));
@@ -424,20 +433,20 @@ mod timing {
             "{}",
             save_process.log()
         );
-        assert_eq!(backup.ids().len(), 1);
+        assert_eq!(backup.snapshot_ids().len(), 1);
 
         let mut round_process = spawn_with_log(&backup, "round", &round_args);
         wait_for_defragmented(&second, 3);
         let _abandoned_save = spawn_with_log(&backup, "given-up", &save_args);
         let is_waiting =
-            || first.said().matches(wording("log.snapshot-waits-for-defragmentation")).count() == 2;
-        until("it waits", is_waiting, || first.said());
+            || first.log().matches(wording("log.snapshot-waits-for-defragmentation")).count() == 2;
+        wait_until("it waits", is_waiting, || first.log());
 
         first.process().signal("TERM");
         let start_time = Instant::now();
-        assert_eq!(first.process().wait(), 0, "{}", first.said());
+        assert_eq!(first.process().wait(), 0, "{}", first.log());
         assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
-        assert!(round_process.alive(), "{}", round_process.log());
-        assert_eq!(backup.ids().len(), 1);
+        assert!(round_process.is_running(), "{}", round_process.log());
+        assert_eq!(backup.snapshot_ids().len(), 1);
     }
 }

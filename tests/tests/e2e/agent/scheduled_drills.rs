@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
@@ -13,7 +13,7 @@ use serde_json::json;
 #[test]
 #[ignore = "extended: slow"]
 fn an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
@@ -30,16 +30,16 @@ fn an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the
     });
     agents[0].config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});
     for agent in &mut agents {
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
     }
 
-    agents[0].says(wording("log.drill-started"));
+    agents[0].wait_for_log(wording("log.drill-started"));
     let socket = format!("unix://{}", backup.path("drills.sock"));
-    backup.run(&["snapshot", "save", "--agent", &socket]).ok();
-    agents[0].says(wording("log.drill-yields"));
-    agents[0].says(wording("log.drill-passed"));
-    let log = agents[0].said();
+    backup.run(&["snapshot", "save", "--agent", &socket]).assert_ok();
+    agents[0].wait_for_log(wording("log.drill-yields"));
+    agents[0].wait_for_log(wording("log.drill-passed"));
+    let log = agents[0].log();
     assert!(log.matches(wording("log.drill-started")).count() > 1, "{log}");
 
     let shows_passed_drill = || {
@@ -48,25 +48,25 @@ fn an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the
     };
     // An agent lists the repository again after writing to it, so trigger a save.
     let socket = format!("unix://{}", backup.path("looks.sock"));
-    backup.run(&["snapshot", "save", "--agent", &socket]).ok();
-    until("the other agent shows it", shows_passed_drill, || agents[1].status().to_string());
+    backup.run(&["snapshot", "save", "--agent", &socket]).assert_ok();
+    wait_until("the other agent shows it", shows_passed_drill, || agents[1].status().to_string());
 
-    let (code, metrics) = agents[1].get("/metrics");
+    let (code, metrics) = agents[1].http_get("/metrics");
     assert_eq!(code, 200);
     assert!(metrics.contains("etcdr_drill_outcome{outcome=\"proven\"} 1"), "{metrics}");
-    let (code, page) = agents[1].get("/drill");
+    let (code, page) = agents[1].http_get("/drill");
     assert!(code == 200 && page.contains(wording("drill.passed")), "{page}");
 
     for agent in &mut agents {
         agent.process().signal("TERM");
-        assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+        assert_eq!(agent.process().wait(), 0, "{}", agent.log());
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn drill_completes_despite_continuous_snapshots() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
@@ -77,9 +77,9 @@ fn drill_completes_despite_continuous_snapshots() {
         "sandbox": backup.path(""),
     });
     agent.config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
-    agent.says(wording("log.drill-yields"));
-    agent.says(wording("log.drill-passed"));
+    agent.wait_for_log(wording("log.drill-yields"));
+    agent.wait_for_log(wording("log.drill-passed"));
 }

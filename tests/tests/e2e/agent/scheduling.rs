@@ -3,31 +3,31 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, beside_each, by_tick, until};
+use etcdr_tests::fleet::{Agent, agent_per_member, snapshots_by_tick, wait_until};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{rounds, versions};
 
 /// Starts a three-member cluster with one key and points the commands of `backup` at it.
-fn start_three_members(backup: &mut Backup) -> Cluster {
+fn start_three_members(backup: &mut BackupFixture) -> Cluster {
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/registry/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster
 }
 
 /// Asserts that no scheduled run has more than one snapshot, and that all snapshots pass
 /// verification. Returns the number of runs that have a snapshot.
 #[track_caller]
-fn assert_one_snapshot_per_run(backup: &Backup, agents: &[Agent]) -> usize {
-    let ticks = by_tick(backup);
+fn assert_one_snapshot_per_run(backup: &BackupFixture, agents: &[Agent]) -> usize {
+    let ticks = snapshots_by_tick(backup);
     for (tick, ids) in &ticks {
-        let logs: String = agents.iter().map(Agent::said).collect();
+        let logs: String = agents.iter().map(Agent::log).collect();
         assert_eq!(ids.len(), 1, "tick {tick}\n{logs}");
-        backup.run(&["verify", &ids[0], "--level", "object"]).ok();
+        backup.run(&["verify", &ids[0], "--level", "object"]).assert_ok();
     }
     ticks.len()
 }
@@ -35,27 +35,32 @@ fn assert_one_snapshot_per_run(backup: &Backup, agents: &[Agent]) -> usize {
 #[test]
 #[ignore = "extended: slow"]
 fn three_agents_take_each_tick_once_and_not_from_the_leader() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_three_members(&mut backup);
-    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
     for agent in &mut agents {
         // On a busy host the first agent may be late. Prevent the others from taking over.
         agent.config["agent"]["takeover"] = "30s".into();
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
     }
 
-    until("five snapshots", || backup.ids().len() >= 5, || agents[0].said());
+    wait_until("five snapshots", || backup.snapshot_ids().len() >= 5, || agents[0].log());
     assert!(assert_one_snapshot_per_run(&backup, &agents) >= 5);
 
     // On a busy host the leader may change, so repeat the check until the leader is stable.
-    let source = |id: &String| backup.json(&["snapshot", "show", id])["manifest"]["source"].clone();
+    let source =
+        |id: &String| backup.run_json(&["snapshot", "show", id])["manifest"]["source"].clone();
     loop {
         let leader = leader_endpoint(&cluster);
-        let ids_before = backup.ids();
-        until("two more", || backup.ids().len() >= ids_before.len() + 2, || agents[0].said());
+        let ids_before = backup.snapshot_ids();
+        wait_until(
+            "two more",
+            || backup.snapshot_ids().len() >= ids_before.len() + 2,
+            || agents[0].log(),
+        );
         let new_ids: Vec<_> =
-            backup.ids().into_iter().filter(|id| !ids_before.contains(id)).collect();
+            backup.snapshot_ids().into_iter().filter(|id| !ids_before.contains(id)).collect();
         if leader_endpoint(&cluster) == leader {
             let from_leader = new_ids.iter().find(|id| source(id)["endpoint"] == leader.as_str());
             assert_eq!(from_leader, None, "{leader}");
@@ -65,16 +70,16 @@ fn three_agents_take_each_tick_once_and_not_from_the_leader() {
 
     // A full hash comparison blocks writes, so only one snapshot runs it. Later snapshots refer to
     // that one.
-    let details = backup.json(&["snapshot", "show", "latest"]);
+    let details = backup.run_json(&["snapshot", "show", "latest"]);
     assert!(details["manifest"].get("hash_kv").is_none(), "{details}");
     let compared_id = details["manifest"]["agreement"]["last_full"]["snapshot"].as_str().unwrap();
-    let details = backup.json(&["snapshot", "show", compared_id]);
+    let details = backup.run_json(&["snapshot", "show", compared_id]);
     assert_eq!(details["manifest"]["hash_kv"]["agreed"].as_array().unwrap().len(), 3, "{details}");
 }
 
 fn leader_endpoint(cluster: &Cluster) -> String {
     let is_leader = |endpoint: &&String| {
-        let status = &cluster.ask_at(endpoint, &["endpoint", "status"])[0]["Status"];
+        let status = &cluster.ctl_json_at(endpoint, &["endpoint", "status"])[0]["Status"];
         status["leader"] == status["header"]["member_id"]
     };
     cluster.endpoints.iter().find(is_leader).expect("a leader").clone()
@@ -87,10 +92,10 @@ fn leader_endpoint(cluster: &Cluster) -> String {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn randomly_killed_agents_leave_one_snapshot_per_run() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_three_members(&mut backup);
     write_bulk(&cluster, 41, 6);
-    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
     agents.iter_mut().for_each(|agent| agent.start(&backup));
 
     let mut rng = Rng(42);
@@ -103,14 +108,18 @@ fn randomly_killed_agents_leave_one_snapshot_per_run() {
         agents[victim].start(&backup);
     }
 
-    let count_before = by_tick(&backup).len();
-    until("ticks go on", || by_tick(&backup).len() > count_before + 2, || agents[0].said());
+    let count_before = snapshots_by_tick(&backup).len();
+    wait_until(
+        "ticks go on",
+        || snapshots_by_tick(&backup).len() > count_before + 2,
+        || agents[0].log(),
+    );
     assert_one_snapshot_per_run(&backup, &agents);
     for agent in &agents {
-        assert!(!agent.said().contains("panicked"), "{}", agent.said());
+        assert!(!agent.log().contains("panicked"), "{}", agent.log());
     }
-    let id = &backup.ids()[0];
-    backup.run(&["verify", id, "--level", "structure"]).ok();
+    let id = &backup.snapshot_ids()[0];
+    backup.run(&["verify", id, "--level", "structure"]).assert_ok();
 }
 
 /// Connects each agent to its member through a slow proxy. A snapshot of a few mebibytes then takes
@@ -122,7 +131,7 @@ fn throttle_members(agents: &mut [Agent], cluster: &Cluster) -> Vec<Proxy> {
     let proxies: Vec<_> = cluster.endpoints.iter().map(start_proxy).collect();
     for (agent, proxy) in agents.iter_mut().zip(&proxies) {
         agent.config["etcd"]["endpoint"] = format!("http://{}", proxy.address).into();
-        agent.write();
+        agent.write_config();
     }
     proxies
 }
@@ -132,25 +141,29 @@ fn throttle_members(agents: &mut [Agent], cluster: &Cluster) -> Vec<Proxy> {
 #[test]
 #[ignore = "extended: slow"]
 fn an_agent_that_is_stopped_in_the_middle_is_replaced_and_writes_no_second_snapshot() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_three_members(&mut backup);
     write_bulk(&cluster, 43, 8);
 
     // The only scheduled run is long overdue, and no other run becomes due during the test.
-    let mut agents = beside_each(&backup, &cluster, "@yearly");
+    let mut agents = agent_per_member(&backup, &cluster, "@yearly");
     let _proxies = throttle_members(&mut agents, &cluster);
     agents.iter_mut().for_each(|agent| agent.start(&backup));
 
-    let combined_logs = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
+    let combined_logs = |agents: &[Agent]| agents.iter().map(Agent::log).collect::<String>();
     let find_saving_agent = |agents: &[Agent]| {
-        agents.iter().position(|agent| agent.said().contains(wording("log.snapshot-started")))
+        agents.iter().position(|agent| agent.log().contains(wording("log.snapshot-started")))
     };
-    until("one works", || find_saving_agent(&agents).is_some(), || combined_logs(&agents));
+    wait_until("one works", || find_saving_agent(&agents).is_some(), || combined_logs(&agents));
     let holder = find_saving_agent(&agents).unwrap();
     agents[holder].process().signal("STOP");
-    assert_eq!(backup.ids().len(), 0, "stopped too late\n{}", combined_logs(&agents));
+    assert_eq!(backup.snapshot_ids().len(), 0, "stopped too late\n{}", combined_logs(&agents));
 
-    until("another has done it", || !backup.ids().is_empty(), || combined_logs(&agents));
+    wait_until(
+        "another has done it",
+        || !backup.snapshot_ids().is_empty(),
+        || combined_logs(&agents),
+    );
     assert!(
         combined_logs(&agents).contains(wording("log.run-taken-over")),
         "{}",
@@ -158,12 +171,12 @@ fn an_agent_that_is_stopped_in_the_middle_is_replaced_and_writes_no_second_snaps
     );
 
     agents[holder].process().signal("CONT");
-    agents[holder].says(wording("log.run-lost"));
-    agents[holder].says(wording("log.schedule-run-by-other-agent"));
+    agents[holder].wait_for_log(wording("log.run-lost"));
+    agents[holder].wait_for_log(wording("log.schedule-run-by-other-agent"));
     assert!(
-        !agents[holder].said().contains(wording("log.snapshot-saved")),
+        !agents[holder].log().contains(wording("log.snapshot-saved")),
         "{}",
-        agents[holder].said()
+        agents[holder].log()
     );
     assert_eq!(assert_one_snapshot_per_run(&backup, &agents), 1);
 }
@@ -172,97 +185,97 @@ fn an_agent_that_is_stopped_in_the_middle_is_replaced_and_writes_no_second_snaps
 /// the scheduled run separately from the agents that have the ID.
 #[test]
 fn agent_that_connects_late_does_not_repeat_a_finished_run() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
     let proxy = Proxy::start(cluster.endpoint().trim_start_matches("http://"), Fault::None);
     proxy.cut();
     let mut late = Agent::new(&backup, "late", &format!("http://{}", proxy.address), "@yearly");
     late.config["capture"]["retries"] = 100.into();
-    late.write();
+    late.write_config();
     late.start(&backup);
-    late.says(wording("log.snapshot-failed"));
+    late.wait_for_log(wording("log.snapshot-failed"));
 
     let mut early = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
     early.start(&backup);
-    early.says(wording("log.snapshot-saved"));
+    early.wait_for_log(wording("log.snapshot-saved"));
 
     proxy.heal();
-    late.says(wording("log.schedule-run-by-other-agent"));
+    late.wait_for_log(wording("log.schedule-run-by-other-agent"));
     assert_eq!(assert_one_snapshot_per_run(&backup, &[late, early]), 1);
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn agents_with_the_same_name_share_runs_and_log_the_conflict() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_three_members(&mut backup);
     write_bulk(&cluster, 45, 4);
-    let mut agents = beside_each(&backup, &cluster, "@every 5s");
+    let mut agents = agent_per_member(&backup, &cluster, "@every 5s");
     // Slow down the snapshots, so that agents see each other's locks while they are held.
     let _proxies = throttle_members(&mut agents, &cluster);
     for agent in &mut agents {
         agent.config["agent"]["name"] = "twin".into();
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
     }
 
-    until("three snapshots", || backup.ids().len() >= 3, || agents[0].said());
+    wait_until("three snapshots", || backup.snapshot_ids().len() >= 3, || agents[0].log());
     assert_one_snapshot_per_run(&backup, &agents);
     let has_logged_duplicate =
-        |agent: &Agent| agent.said().contains(wording("log.duplicate-agent-name"));
-    until("one says so", || agents.iter().any(has_logged_duplicate), || agents[0].said());
+        |agent: &Agent| agent.log().contains(wording("log.duplicate-agent-name"));
+    wait_until("one says so", || agents.iter().any(has_logged_duplicate), || agents[0].log());
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn lone_agent_continues_and_saves_from_another_member_when_its_own_is_down() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let mut cluster = start_three_members(&mut backup);
-    let mut agents = beside_each(&backup, &cluster, "@every 2s");
+    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
     // Only the last-ranked agent runs. It waits two takeover periods, and then performs all runs.
     let mut agent = agents.pop().unwrap();
     agent.config["agent"]["takeover"] = "1s".into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    until("two snapshots", || backup.ids().len() >= 2, || agent.said());
+    wait_until("two snapshots", || backup.snapshot_ids().len() >= 2, || agent.log());
 
-    let status = cluster.ask_at(&cluster.endpoints[2], &["endpoint", "status"]);
+    let status = cluster.ctl_json_at(&cluster.endpoints[2], &["endpoint", "status"]);
     let local_member_id =
         format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().unwrap());
     cluster.kill_member(2);
     let is_from_other_member = || {
-        let details = backup.json(&["snapshot", "show", "latest"]);
+        let details = backup.run_json(&["snapshot", "show", "latest"]);
         details["manifest"]["source"]["member_id"] != local_member_id.as_str()
     };
-    let count_before = backup.ids().len();
-    until(
+    let count_before = backup.snapshot_ids().len();
+    wait_until(
         "it continues",
-        || backup.ids().len() > count_before + 1 && is_from_other_member(),
-        || agent.said(),
+        || backup.snapshot_ids().len() > count_before + 1 && is_from_other_member(),
+        || agent.log(),
     );
 }
 
 #[test]
 fn a_last_snapshot_is_taken_on_sigterm_where_that_is_asked_for() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let mut agent = Agent::new(&backup, "last", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["schedules"][0]["on_shutdown"] = true.into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    agent.says(wording("log.starting"));
+    agent.wait_for_log(wording("log.starting"));
 
     std::thread::sleep(Duration::from_secs(1));
-    assert_eq!(backup.ids().len(), 0);
+    assert_eq!(backup.snapshot_ids().len(), 0);
     agent.process().signal("TERM");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
-    assert_eq!(backup.ids().len(), 1, "{}", agent.said());
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
+    assert_eq!(backup.snapshot_ids().len(), 1, "{}", agent.log());
 }
 
 mod timing {
@@ -272,7 +285,7 @@ mod timing {
     /// manifest.
     #[test]
     fn sigterm_during_an_upload_ends_within_the_grace_and_leaves_nothing_half_made() {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
         write_bulk(&cluster, 44, 24);
         let proxy =
@@ -281,9 +294,9 @@ mod timing {
         let mut agent =
             Agent::new(&backup, "slow", &format!("http://{}", proxy.address), "@every 1h");
         agent.config["agent"]["grace"] = "7s".into();
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
-        agent.says(wording("log.snapshot-started"));
+        agent.wait_for_log(wording("log.snapshot-started"));
         std::thread::sleep(Duration::from_secs(1));
 
         agent.process().signal("TERM");
@@ -293,11 +306,11 @@ mod timing {
             start.elapsed() < Duration::from_secs(12),
             "{:?}\n{}",
             start.elapsed(),
-            agent.said()
+            agent.log()
         );
-        assert_eq!(code, 0, "{}", agent.said());
+        assert_eq!(code, 0, "{}", agent.log());
 
-        let images = backup.objects().into_iter().filter(|key| key.contains("/images/"));
-        assert_eq!(images.count(), backup.ids().len(), "{}", agent.said());
+        let images = backup.object_keys().into_iter().filter(|key| key.contains("/images/"));
+        assert_eq!(images.count(), backup.snapshot_ids().len(), "{}", agent.log());
     }
 }

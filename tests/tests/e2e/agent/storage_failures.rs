@@ -6,21 +6,21 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, by_tick, until};
+use etcdr_tests::fleet::{Agent, snapshots_by_tick, wait_until};
 use etcdr_tests::proxy::{Fault, Proxy};
-use etcdr_tests::s3::{Rule, S3};
+use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
 use hyper::{Method, StatusCode};
 
-fn agent_without_retries(backup: &Backup, cluster: &Cluster, cron: &str) -> Agent {
+fn agent_without_retries(backup: &BackupFixture, cluster: &Cluster, cron: &str) -> Agent {
     let mut agent = Agent::new(backup, "one", cluster.endpoint(), cron);
     agent.config["repository"]["retries"] = 0.into();
     agent.config["repository"]["request_timeout"] = "20s".into();
-    agent.write();
+    agent.write_config();
     agent
 }
 
@@ -29,38 +29,38 @@ fn agent_without_retries(backup: &Backup, cluster: &Cluster, cron: &str) -> Agen
 fn temporary_storage_errors_cost_only_the_affected_runs() {
     // The HTTP status with which the server rejects requests, or 0 to accept them.
     let error_status = Arc::new(AtomicU16::new(0));
-    let rule: Rule = {
+    let rule: RequestFilter = {
         let error_status = Arc::clone(&error_status);
         Arc::new(move |_: &Method, path: &str| {
             let code = error_status.load(Ordering::Relaxed);
             (code > 0 && path.contains("etcd")).then(|| StatusCode::from_u16(code).unwrap())
         })
     };
-    let s3 = S3::start_with(rule, None);
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start_with(rule, None);
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 51, 8);
     let mut agent = agent_without_retries(&backup, &cluster, "@every 2s");
     agent.start(&backup);
 
     for code in [403, 429, 500] {
-        let count_before = backup.ids().len();
-        until("a snapshot", || backup.ids().len() > count_before, || agent.said());
+        let count_before = backup.snapshot_ids().len();
+        wait_until("a snapshot", || backup.snapshot_ids().len() > count_before, || agent.log());
         error_status.store(code, Ordering::Relaxed);
         std::thread::sleep(Duration::from_secs(5));
         error_status.store(0, Ordering::Relaxed);
-        assert!(agent.process().alive(), "{}", agent.said());
+        assert!(agent.process().is_running(), "{}", agent.log());
     }
 
-    let count_before = backup.ids().len();
-    until("it continues", || backup.ids().len() > count_before + 1, || agent.said());
+    let count_before = backup.snapshot_ids().len();
+    wait_until("it continues", || backup.snapshot_ids().len() > count_before + 1, || agent.log());
     agent.process().signal("TERM");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
 
-    assert!(agent.said().contains(wording("log.repository-unusable")), "{}", agent.said());
-    for (tick, ids) in by_tick(&backup) {
+    assert!(agent.log().contains(wording("log.repository-unusable")), "{}", agent.log());
+    for (tick, ids) in snapshots_by_tick(&backup) {
         assert_eq!(ids.len(), 1, "{tick}");
-        backup.run(&["verify", &ids[0], "--level", "content"]).ok();
+        backup.run(&["verify", &ids[0], "--level", "content"]).assert_ok();
     }
     assert_no_unfinished_uploads(&s3);
 }
@@ -68,11 +68,11 @@ fn temporary_storage_errors_cost_only_the_affected_runs() {
 /// Waits until no multipart upload is unfinished. The wait is needed because an agent reports a
 /// failed upload before it aborts the upload.
 #[track_caller]
-fn assert_no_unfinished_uploads(s3: &S3) {
-    until(
+fn assert_no_unfinished_uploads(s3: &S3Server) {
+    wait_until(
         "nothing is left of uploads",
-        || s3.unfinished().is_empty(),
-        || format!("left: {:?}", s3.unfinished()),
+        || s3.unfinished_uploads().is_empty(),
+        || format!("left: {:?}", s3.unfinished_uploads()),
     );
 }
 
@@ -81,7 +81,7 @@ fn assert_no_unfinished_uploads(s3: &S3) {
 fn failed_upload_leaves_no_parts_behind() {
     // The number of parts of snapshot data that the server accepts before it rejects the rest.
     let parts_allowed = Arc::new(AtomicU16::new(1));
-    let rule: Rule = {
+    let rule: RequestFilter = {
         let parts_allowed = Arc::clone(&parts_allowed);
         Arc::new(move |method: &Method, path: &str| {
             let is_part_upload = *method == Method::PUT && path.contains("/images/");
@@ -93,46 +93,46 @@ fn failed_upload_leaves_no_parts_behind() {
             is_rejected.then_some(StatusCode::FORBIDDEN)
         })
     };
-    let s3 = S3::start_with(rule, None);
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start_with(rule, None);
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 54, 16);
 
     let mut agent = agent_without_retries(&backup, &cluster, "@every 2s");
     agent.config["capture"]["retries"] = 0.into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    agent.says(wording("log.snapshot-failed"));
+    agent.wait_for_log(wording("log.snapshot-failed"));
     assert_eq!(parts_allowed.load(Ordering::Relaxed), 0, "a part was taken before one was refused");
-    assert_eq!(backup.ids().len(), 0);
+    assert_eq!(backup.snapshot_ids().len(), 0);
 
     // No save may run during the check.
     agent.process().signal("TERM");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
-    assert_eq!(s3.unfinished(), Vec::<String>::new(), "{}", agent.said());
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
+    assert_eq!(s3.unfinished_uploads(), Vec::<String>::new(), "{}", agent.log());
 
     parts_allowed.store(1000, Ordering::Relaxed);
     agent.start(&backup);
-    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
-    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn storage_that_recovers_gets_one_snapshot_for_all_missed_runs() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     let mut agent = agent_without_retries(&backup, &cluster, "@every 3s");
 
     // Simulate an outage with an address on which no proxy is listening yet.
     let address = format!("127.0.0.1:{}", etcdr_tests::etcd::free_port());
-    backup.set("AWS_ENDPOINT_URL", &format!("http://{address}"));
+    backup.set_env("AWS_ENDPOINT_URL", &format!("http://{address}"));
     agent.start(&backup);
-    agent.says(wording("log.repository-unusable"));
+    agent.wait_for_log(wording("log.repository-unusable"));
     std::thread::sleep(Duration::from_secs(8));
-    assert!(agent.process().alive());
+    assert!(agent.process().is_running());
 
     let listener = std::net::TcpListener::bind(&address).unwrap();
     let recovered_at = now();
@@ -149,9 +149,9 @@ fn storage_that_recovers_gets_one_snapshot_for_all_missed_runs() {
         }
     });
 
-    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    until("it continues", || backup.ids().len() >= 2, || agent.said());
-    let ticks = by_tick(&backup);
+    backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
+    wait_until("it continues", || backup.snapshot_ids().len() >= 2, || agent.log());
+    let ticks = snapshots_by_tick(&backup);
     assert!(ticks.values().all(|ids| ids.len() == 1));
     // Only the last of the missed runs may get a snapshot.
     let first_tick: DateTime<Utc> = ticks.keys().next().unwrap().parse().unwrap();
@@ -169,47 +169,47 @@ fn now() -> DateTime<Utc> {
 #[test]
 #[ignore = "extended: slow"]
 fn snapshot_succeeds_at_one_mebibyte_per_second() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     // Write more data than the buffers hold, so that etcd has to wait for the upload.
     write_bulk(&cluster, 52, 28);
     let proxy = Proxy::start(&s3.address, Fault::Slow(1 << 20));
-    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
+    backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
 
     let mut agent = agent_without_retries(&backup, &cluster, "@every 1h");
     agent.start(&backup);
-    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
-    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn stalled_upload_times_out_and_commits_no_snapshot() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 53, 8);
     let proxy = Proxy::start(&s3.address, Fault::StallAfter(400_000));
-    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
+    backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", proxy.address));
 
     let mut agent = agent_without_retries(&backup, &cluster, "@every 1h");
     agent.config["repository"]["request_timeout"] = "2s".into();
     agent.config["capture"]["retries"] = 0.into();
     // Use a long takeover period, so that the request times out before the lock expires.
     agent.config["agent"]["takeover"] = "2m".into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
-    agent.says(wording("log.snapshot-started"));
+    agent.wait_for_log(wording("log.snapshot-started"));
     let start = std::time::Instant::now();
-    agent.says(wording("log.snapshot-failed"));
-    assert!(start.elapsed() < Duration::from_secs(30), "{:?}\n{}", start.elapsed(), agent.said());
-    assert!(agent.process().alive());
+    agent.wait_for_log(wording("log.snapshot-failed"));
+    assert!(start.elapsed() < Duration::from_secs(30), "{:?}\n{}", start.elapsed(), agent.log());
+    assert!(agent.process().is_running());
 
-    backup.set("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
-    assert_eq!(backup.ids().len(), 0);
+    backup.set_env("AWS_ENDPOINT_URL", &format!("http://{}", s3.address));
+    assert_eq!(backup.snapshot_ids().len(), 0);
     agent.process().signal("TERM");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
 }

@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, by_tick, until};
-use etcdr_tests::s3::S3;
+use etcdr_tests::fleet::{Agent, snapshots_by_tick, wait_until};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
@@ -53,34 +53,34 @@ fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
     let mut early_memory = None;
     let mut lines_at_halfway = None;
     while start.elapsed() < outage {
-        assert_eq!(agent.get("/livez").0, 200, "{}", agent.said());
-        let (code, text) = agent.get("/readyz");
+        assert_eq!(agent.http_get("/livez").0, 200, "{}", agent.log());
+        let (code, text) = agent.http_get("/readyz");
         if start.elapsed() > max_detection_time(outage) {
             assert!(
                 code == 503 && text.contains(wording("ready.storage-failed")),
                 "{text}\n{}",
-                agent.said()
+                agent.log()
             );
-            early_memory.get_or_insert_with(|| agent.memory());
+            early_memory.get_or_insert_with(|| agent.resident_bytes());
         }
         if start.elapsed() > outage / 2 {
-            lines_at_halfway.get_or_insert_with(|| agent.said().lines().count());
+            lines_at_halfway.get_or_insert_with(|| agent.log().lines().count());
         }
         std::thread::sleep(Duration::from_secs(1));
     }
 
     let early_memory = early_memory.expect("it was long enough");
-    let late_memory = agent.memory();
+    let late_memory = agent.resident_bytes();
     eprintln!("memory in bytes: {early_memory} early in the outage, {late_memory} at its end");
     assert!(
         late_memory < early_memory + MAX_MEMORY_GROWTH_BYTES,
         "{early_memory} bytes have become {late_memory}"
     );
 
-    let lines = agent.said().lines().count() - lines_at_halfway.expect("it was long enough");
+    let lines = agent.log().lines().count() - lines_at_halfway.expect("it was long enough");
     eprintln!("lines of log: {lines} in the second half of {outage:?}");
     let max_lines = MAX_BASE_LOG_LINES + MAX_LOG_LINES_PER_MINUTE * outage.as_secs_f64() / 120.0;
-    assert!((lines as f64) < max_lines, "{lines} lines in half of {outage:?}\n{}", agent.said());
+    assert!((lines as f64) < max_lines, "{lines} lines in half of {outage:?}\n{}", agent.log());
 }
 
 #[test]
@@ -88,48 +88,48 @@ fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
 fn long_storage_outage_costs_only_the_runs_scheduled_during_it() {
     let outage = outage_duration();
     let interval = (outage.as_secs() / 60).clamp(3, 60);
-    let mut s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
 
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), &format!("@every {interval}s"));
     if outage >= LONG_OUTAGE_THRESHOLD {
         agent.config["repository"]["retry_for"] = "1m".into();
-        agent.write();
+        agent.write_config();
     }
     agent.start(&backup);
-    until("a snapshot", || !backup.ids().is_empty(), || agent.said());
-    until("it is ready", || agent.get("/readyz").0 == 200, || agent.said());
+    wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
+    wait_until("it is ready", || agent.http_get("/readyz").0 == 200, || agent.log());
 
     let outage_start = now();
     s3.stop();
     check_agent_during_outage(&mut agent, outage);
 
-    s3.start_again();
+    s3.restart();
     let recovered_at = Instant::now();
-    let ids_before = backup.ids();
-    until("it continues", || backup.ids().len() > ids_before.len(), || agent.said());
+    let ids_before = backup.snapshot_ids();
+    wait_until("it continues", || backup.snapshot_ids().len() > ids_before.len(), || agent.log());
     eprintln!("the first snapshot was there {:?} after the store", recovered_at.elapsed());
     assert!(
         recovered_at.elapsed() < MAX_RECOVERY_TIME,
         "{:?}\n{}",
         recovered_at.elapsed(),
-        agent.said()
+        agent.log()
     );
 
-    let snapshot_count = backup.ids().len();
-    until("it is ready again", || agent.get("/readyz").0 == 200, || agent.said());
-    until("ticks go on", || backup.ids().len() > snapshot_count, || agent.said());
+    let snapshot_count = backup.snapshot_ids().len();
+    wait_until("it is ready again", || agent.http_get("/readyz").0 == 200, || agent.log());
+    wait_until("ticks go on", || backup.snapshot_ids().len() > snapshot_count, || agent.log());
     assert_caught_up_once(&backup, outage_start, Duration::from_secs(interval));
-    assert!(agent.process().alive(), "{}", agent.said());
+    assert!(agent.process().is_running(), "{}", agent.log());
 }
 
 /// Asserts that every scheduled run has a single snapshot, and that the agent caught up on at most
 /// the latest of the missed runs.
 #[track_caller]
-fn assert_caught_up_once(backup: &Backup, outage_start: DateTime<Utc>, interval: Duration) {
-    let ticks = by_tick(backup);
+fn assert_caught_up_once(backup: &BackupFixture, outage_start: DateTime<Utc>, interval: Duration) {
+    let ticks = snapshots_by_tick(backup);
     assert!(ticks.values().all(|ids| ids.len() == 1), "{ticks:?}");
 
     let times = ticks.keys().map(|tick| tick.parse::<DateTime<Utc>>().expect("a time"));

@@ -7,15 +7,15 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::MemberAt;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::Said;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::TestMember;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
-use crate::{boot, one_member_cluster};
+use crate::{boot_restored, one_member_cluster};
 
 /// Malicious text that erases the current line, starts a fake table row, and reverses the text
 /// direction.
@@ -34,7 +34,7 @@ fn assert_escaped(origin: &str, text: &str) {
 
 /// Asserts that stdout and stderr are escaped, and returns `output` for further checks.
 #[track_caller]
-fn checked_for_escaping(output: Said) -> Said {
+fn checked_for_escaping(output: CommandOutput) -> CommandOutput {
     assert_escaped(&output.command, &output.stdout_text());
     assert_escaped(&output.command, &output.stderr);
     output
@@ -61,11 +61,11 @@ fn inject_forged_text(manifest: &mut Value) {
 /// Simulates an attacker who has write access to the repository and modifies a manifest.
 #[test]
 fn tampered_manifest_cannot_forge_output_of_any_command() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let id = backup.save();
     let export_path = backup.path("export.db");
-    let manifest_path = backup.object(&format!("default/manifests/{id}.json"));
+    let manifest_path = backup.object_path(&format!("default/manifests/{id}.json"));
     let mut manifest: Value =
         serde_json::from_slice(&std::fs::read(&manifest_path).unwrap()).unwrap();
     inject_forged_text(&mut manifest);
@@ -73,11 +73,11 @@ fn tampered_manifest_cannot_forge_output_of_any_command() {
 
     let output = checked_for_escaping(backup.run(&["snapshot", "show", &id]));
     let row_prefix = "member";
-    let text = output.ok().stdout_text();
+    let text = output.assert_ok().stdout_text();
     let row = text.lines().find(|line| line.starts_with(row_prefix) && line.contains("\\u{1b}[2K"));
     assert!(row.is_some_and(|row| row.contains("\\r\\nsignature")), "{text}");
 
-    let report = backup.json(&["snapshot", "show", &id]);
+    let report = backup.run_json(&["snapshot", "show", &id]);
     assert_eq!(report["manifest"]["members"][0]["name"], FORGED_TEXT);
     assert_eq!(report["manifest"]["alarms"][0]["kind"], FORGED_TEXT);
 
@@ -114,20 +114,21 @@ fn tampered_manifest_cannot_forge_output_of_any_command() {
 /// etcd accepts any string as a member name.
 #[test]
 fn member_name_cannot_forge_output() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let name = "m\u{1b}[2K\nsignature         good\u{202e}";
-    let member = MemberAt::new(name, PathBuf::from(backup.path("live")));
-    let cluster = boot(versions::newest(), vec![member]);
-    backup.watch(&cluster);
+    let member = TestMember::new(name, PathBuf::from(backup.path("live")));
+    let cluster = boot_restored(versions::newest(), vec![member]);
+    backup.use_cluster(&cluster);
 
     let id = checked_for_escaping(backup.run(&["snapshot", "save"]))
-        .ok()
+        .assert_ok()
         .stdout_text()
         .trim()
         .to_owned();
-    let text = checked_for_escaping(backup.run(&["snapshot", "show", &id])).ok().stdout_text();
+    let text =
+        checked_for_escaping(backup.run(&["snapshot", "show", &id])).assert_ok().stdout_text();
     assert!(text.contains("m\\u{1b}[2K\\nsignature         good\\u{202e}"), "{text}");
-    let report = backup.json(&["snapshot", "show", &id]);
+    let report = backup.run_json(&["snapshot", "show", &id]);
     assert_eq!(report["manifest"]["members"][0]["name"], name);
     let data_dir = backup.path("restored");
     checked_for_escaping(backup.run(&["restore", &id, "--data-dir", &data_dir, "--dry-run"]));
@@ -137,18 +138,18 @@ fn member_name_cannot_forge_output() {
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
     let run_status = || backup.run(&["status", "--agent", &socket]);
     let is_member_shown = || run_status().stdout_text().contains("m\\u{1b}[2K");
-    until("the member is shown", is_member_shown, || agent.said());
+    wait_until("the member is shown", is_member_shown, || agent.log());
     checked_for_escaping(run_status());
-    agent.says(wording("log.snapshot-saved"));
+    agent.wait_for_log(wording("log.snapshot-saved"));
 
-    let page = agent.get("/").1;
+    let page = agent.http_get("/").1;
     assert!(page.contains("m\\u{1b}[2K"), "{page}");
     assert!(!page.contains('\u{1b}') && !page.contains('\u{202e}'), "{page}");
 
     // When the member goes down, the log shows its name next to its address and the error.
     drop(cluster);
-    agent.says(wording("log.local-member-down"));
-    assert_escaped("the log", &agent.said());
+    agent.wait_for_log(wording("log.local-member-down"));
+    assert_escaped("the log", &agent.log());
 }
 
 /// Starts an S3 server that responds to every request with an error containing [`FORGED_TEXT`], and
@@ -180,16 +181,16 @@ fn start_forging_server() -> String {
 
 #[test]
 fn storage_error_cannot_forge_output() {
-    let mut backup = Backup::without_repository();
-    backup.set("ETCDR_REPOSITORY", "s3://bucket/prefix");
-    backup.set("AWS_ENDPOINT_URL", &start_forging_server());
-    backup.set("AWS_ALLOW_HTTP", "true");
-    backup.set("AWS_REGION", "x");
-    backup.set("AWS_ACCESS_KEY_ID", "x");
-    backup.set("AWS_SECRET_ACCESS_KEY", "x");
+    let mut backup = BackupFixture::without_repository();
+    backup.set_env("ETCDR_REPOSITORY", "s3://bucket/prefix");
+    backup.set_env("AWS_ENDPOINT_URL", &start_forging_server());
+    backup.set_env("AWS_ALLOW_HTTP", "true");
+    backup.set_env("AWS_REGION", "x");
+    backup.set_env("AWS_ACCESS_KEY_ID", "x");
+    backup.set_env("AWS_SECRET_ACCESS_KEY", "x");
 
     for log_level in ["info", "debug"] {
-        backup.set("ETCDR_LOG", log_level);
+        backup.set_env("ETCDR_LOG", log_level);
         for args in [&["snapshot", "list"][..], &["audit"], &["snapshot", "show"]] {
             let output = checked_for_escaping(backup.run(args));
             assert_ne!(output.code, 0, "{output:?}");

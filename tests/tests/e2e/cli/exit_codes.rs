@@ -1,13 +1,13 @@
 //! Tests that a command which did nothing exits with a nonzero code, and that errors are printed in
 //! the requested format.
 
-use etcdr_tests::backup::{Backup, assert_valid};
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::Said;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 
-use crate::{one_member_cluster, place_with_snapshot};
+use crate::{backup_with_snapshot, one_member_cluster};
 
 /// A well-formed snapshot ID that does not exist in the repository.
 const MISSING_ID: &str = "20200101T000000Z-r00000000000000000001-00000000";
@@ -15,7 +15,7 @@ const MISSING_ID: &str = "20200101T000000Z-r00000000000000000001-00000000";
 #[test]
 #[ignore = "extended: runs every command"]
 fn every_command_fails_for_a_name_that_does_not_exist() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     let cases = [
         ("snapshot show NAME", 21),
         ("snapshot export NAME -", 21),
@@ -50,72 +50,77 @@ fn every_command_fails_for_a_name_that_does_not_exist() {
         ("agent --config nosuch.yaml", 64),
     ];
 
-    let objects_before = backup.objects();
+    let objects_before = backup.object_keys();
     for (command_line, code) in cases {
         let command_line = command_line.replace("NAME", MISSING_ID).replace("NOSUCH", "nosuch");
         let output = backup.run(&command_line.split(' ').collect::<Vec<_>>());
         assert_eq!(output.code, code, "{command_line}: {output:?}");
         assert!(output.stdout.is_empty(), "{command_line}: {output:?}");
     }
-    assert_eq!(backup.objects(), objects_before, "nothing was written");
+    assert_eq!(backup.object_keys(), objects_before, "nothing was written");
 }
 
 #[test]
 fn releasing_a_missing_hold_warns_but_an_empty_prune_succeeds() {
-    let (backup, id) = place_with_snapshot(versions::newest());
+    let (backup, id) = backup_with_snapshot(versions::newest());
     backup
         .run(&["snapshot", "hold", &id, "--release"])
-        .ends_with(3)
-        .saying(wording("hold.nothing-to-release"));
-    backup.run(&["snapshot", "hold", &id, "--reason", "x"]).ok();
-    backup.run(&["snapshot", "hold", &id, "--release"]).ok();
+        .assert_code(3)
+        .assert_stderr(wording("hold.nothing-to-release"));
+    backup.run(&["snapshot", "hold", &id, "--reason", "x"]).assert_ok();
+    backup.run(&["snapshot", "hold", &id, "--release"]).assert_ok();
 
     // A prune with nothing to delete is normal for a scheduled job, so it is not a warning.
-    backup.run(&["prune", "--keep-last", "5"]).ok();
+    backup.run(&["prune", "--keep-last", "5"]).assert_ok();
 }
 
 #[test]
 fn pause_and_resume_report_unknown_schedules_and_redundant_requests() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "paused", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
-    let file = agent.file().display().to_string();
+    let file = agent.config_file().display().to_string();
     let run_with_config = |command_line: &str| {
         backup
             .run(&[&["--config", &file][..], &command_line.split(' ').collect::<Vec<_>>()].concat())
     };
-    until("it answers", || run_with_config("status").code != 1, || agent.said());
+    wait_until("it answers", || run_with_config("status").code != 1, || agent.log());
 
     for verb in ["pause", "resume"] {
-        let output = run_with_config(&format!("agent {verb} nosuch")).ends_with(1);
+        let output = run_with_config(&format!("agent {verb} nosuch")).assert_code(1);
         output
-            .saying(&wording_with("agent.unknown-schedule", &[&"nosuch"]))
-            .saying(&wording_with("agent.known-schedules", &[&"often"]));
+            .assert_stderr(&wording_with("agent.unknown-schedule", &[&"nosuch"]))
+            .assert_stderr(&wording_with("agent.known-schedules", &[&"often"]));
     }
 
-    run_with_config("agent resume often").ends_with(3).saying(wording("resume.not-paused"));
-    let output = run_with_config("agent pause often").ok().saying(wording("pause.this-agent"));
+    run_with_config("agent resume often")
+        .assert_code(3)
+        .assert_stderr(wording("resume.not-paused"));
+    let output =
+        run_with_config("agent pause often").assert_ok().assert_stderr(wording("pause.this-agent"));
     assert_eq!(output.stdout_text().trim(), "often");
-    run_with_config("agent pause often").ends_with(3).saying(wording("pause.already-paused"));
+    run_with_config("agent pause often")
+        .assert_code(3)
+        .assert_stderr(wording("pause.already-paused"));
     run_with_config("agent pause")
-        .ends_with(3)
-        .saying(wording("pause.every-schedule-already-paused"));
-    run_with_config("agent resume").ok();
+        .assert_code(3)
+        .assert_stderr(wording("pause.every-schedule-already-paused"));
+    run_with_config("agent resume").assert_ok();
     agent.kill();
 }
 
 /// Asserts that the last line of stderr is a valid JSON error that matches the exit code, and that
 /// stdout is empty.
 #[track_caller]
-fn assert_json_error(output: &Said, command_line: &str) {
+fn assert_json_error(output: &CommandOutput, command_line: &str) {
     let last_line = output.stderr.lines().last().unwrap_or_default();
     let error: serde_json::Value =
         serde_json::from_str(last_line).unwrap_or_else(|_| panic!("{command_line}: {output:?}"));
-    assert_valid(&error);
+    assert_matches_schema(&error);
     assert_eq!(error["schema"], "etcdr/error/v1", "{command_line}");
     assert_eq!(error["exit_code"], output.code, "{command_line}");
     assert!(
@@ -167,7 +172,7 @@ const SUBCOMMANDS: &[&str] = &[
 #[test]
 #[ignore = "extended: slow"]
 fn every_command_prints_errors_as_json_when_json_output_is_requested() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     std::fs::write(backup.path("broken.yaml"), "repositry: {}\n").unwrap();
     let templates = [
         // Unknown flags, and an invalid value for a known flag.

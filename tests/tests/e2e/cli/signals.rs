@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::s3::{Rule, S3};
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::s3::{RequestFilter, S3Server};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use hyper::{Method, StatusCode};
 
@@ -39,12 +39,12 @@ const HANG_CASES: [(&[&str], &[&str]); 16] = [
 fn start_hanging_s3(
     hang_at: &Arc<Mutex<Option<&'static str>>>,
     is_hanging: &Arc<AtomicBool>,
-) -> S3 {
+) -> S3Server {
     let rule_hang_at = Arc::clone(hang_at);
     let rule_is_hanging = Arc::clone(is_hanging);
     let server_quirks: Arc<Mutex<Option<Arc<etcdr_tests::quirks::Quirks>>>> = Arc::default();
     let rule_quirks = Arc::clone(&server_quirks);
-    let rule: Rule = Arc::new(move |_: &Method, path: &str| {
+    let rule: RequestFilter = Arc::new(move |_: &Method, path: &str| {
         if rule_hang_at.lock().unwrap().is_some_and(|fragment| path.contains(fragment)) {
             if let Some(quirks) = &*rule_quirks.lock().unwrap() {
                 quirks.is_frozen.store(true, Ordering::Relaxed);
@@ -54,7 +54,7 @@ fn start_hanging_s3(
         None::<StatusCode>
     });
 
-    let s3 = S3::start_with(rule, None);
+    let s3 = S3Server::start_with(rule, None);
     *server_quirks.lock().unwrap() = Some(Arc::clone(&s3.quirks));
     s3
 }
@@ -77,9 +77,10 @@ mod timing {
         let is_hanging = Arc::new(AtomicBool::new(false));
         let s3 = start_hanging_s3(&hang_at, &is_hanging);
 
-        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-        let file = Source::of(versions::newest()).file.display().to_string();
-        let id = backup.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
+        let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+        let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+        let id =
+            backup.run(&["snapshot", "import", &file]).assert_ok().stdout_text().trim().to_owned();
         let output_path = backup.path("out");
         let recipient = backup.recipient();
         let other_url = format!("{}-other", s3.url());
@@ -98,7 +99,7 @@ mod timing {
         for (number, ((args, fragment), signal)) in cases.zip(signals).enumerate() {
             // Use an empty cache, so that the command requests objects that earlier commands read.
             let cache = backup.path(&format!("cache-{number}"));
-            backup.set("XDG_CACHE_HOME", &cache);
+            backup.set_env("XDG_CACHE_HOME", &cache);
             let filled: Vec<String> =
                 args.iter().map(|word| fill_placeholders(word, &placeholders)).collect();
 
@@ -109,7 +110,7 @@ mod timing {
             while !is_hanging.load(Ordering::Relaxed) {
                 let is_in_time = start.elapsed() < Duration::from_secs(20);
                 assert!(
-                    is_in_time && running.alive(),
+                    is_in_time && running.is_running(),
                     "{args:?} never asks for {fragment}: {}",
                     running.log()
                 );

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etcdr_schemas::Subcommand;
-use etcdr_tests::backup::{Backup, etcdr, files_under};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary, files_under};
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, Extra, free_port};
-use etcdr_tests::process::{Running, Said, command, finish, notice};
-use etcdr_tests::source::Source;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
+use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, notice_text, run_to_exit};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::Value;
 
-use crate::{boot, in_namespace, place_with_snapshot};
+use crate::{backup_with_snapshot, boot_restored, run_in_namespace};
 
 /// Returns a command that runs `script` in `/`, with no etcdr settings in its environment. `PATH`
 /// includes `binary_dir` and the etcd tools.
@@ -31,20 +31,20 @@ fn shell_command(script: &str, binary_dir: &Path) -> std::process::Command {
 }
 
 /// Returns a directory that contains the binary under test as `etcdr`.
-fn bin_dir(backup: &Backup) -> PathBuf {
+fn bin_dir(backup: &BackupFixture) -> PathBuf {
     let dir = PathBuf::from(backup.path("programs"));
     std::fs::create_dir_all(&dir).unwrap();
     let link = dir.join("etcdr");
     if !link.exists() {
-        std::os::unix::fs::symlink(etcdr().canonicalize().unwrap(), link).unwrap();
+        std::os::unix::fs::symlink(etcdr_binary().canonicalize().unwrap(), link).unwrap();
     }
     dir
 }
 
 /// Runs a command line in a clean shell. Panics if the command fails, but accepts warnings.
 #[track_caller]
-fn run_line(line: &str, backup: &Backup) -> Said {
-    let output = finish(&mut shell_command(line, &bin_dir(backup)), &[]);
+fn run_line(line: &str, backup: &BackupFixture) -> CommandOutput {
+    let output = run_to_exit(&mut shell_command(line, &bin_dir(backup)), &[]);
     assert!(matches!(output.code, 0 | 3), "{line}\n{} {}", output.stderr, output.stdout_text());
     output
 }
@@ -69,26 +69,26 @@ fn flag_value<'a>(line: &'a str, name: &str) -> &'a str {
 
 /// Waits until etcd accepts a write at `client_url`. Panics if any process in `running` exits.
 #[track_caller]
-fn wait_until_serving(running: &mut [Running], client_url: &str, extra_args: &[String]) {
+fn wait_until_serving(running: &mut [BackgroundProcess], client_url: &str, extra_args: &[String]) {
     let started = Instant::now();
     loop {
         let mut ctl = command(versions::newest().tool("etcdctl"));
         ctl.env("ETCDCTL_API", "3").args(["--endpoints", client_url]).args(extra_args);
-        if finish(ctl.args(["put", "a", "b"]), &[]).code == 0 {
+        if run_to_exit(ctl.args(["put", "a", "b"]), &[]).code == 0 {
             return;
         }
 
-        let alive = running.iter_mut().all(Running::alive);
-        let logs: Vec<_> = running.iter().map(Running::log).collect();
+        let alive = running.iter_mut().all(BackgroundProcess::is_running);
+        let logs: Vec<_> = running.iter().map(BackgroundProcess::log).collect();
         assert!(alive && started.elapsed().as_secs() < 60, "{}", logs.join("\n---\n"));
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// Starts a command line in the background, and writes its output to `<name>.log`.
-fn spawn_line(line: &str, backup: &Backup, name: &str) -> Running {
+fn spawn_line(line: &str, backup: &BackupFixture, name: &str) -> BackgroundProcess {
     let log = PathBuf::from(backup.path(&format!("{name}.log")));
-    Running::start(&mut shell_command(&format!("exec {line}"), &bin_dir(backup)), &log)
+    BackgroundProcess::start(&mut shell_command(&format!("exec {line}"), &bin_dir(backup)), &log)
 }
 
 /// Replaces the placeholders in `line` with `values`. A placeholder that the receipt does not list
@@ -107,7 +107,7 @@ fn fill_placeholders(line: &str, receipt: &Value, values: &[(&str, &str)]) -> St
 /// name. The printed commands must restore the same snapshot for the other members.
 #[test]
 fn printed_commands_restore_and_start_the_other_members() {
-    let (backup, id) = place_with_snapshot(versions::newest());
+    let (backup, id) = backup_with_snapshot(versions::newest());
     let peers: Vec<_> =
         ["a", "b", "c"].map(|name| format!("{name}=http://127.0.0.1:{}", free_port())).into();
     let cluster = peers.join(",");
@@ -115,11 +115,11 @@ fn printed_commands_restore_and_start_the_other_members() {
     // Refer to the repository and the decryption key by relative paths.
     let mut backup = backup;
     let repository = "./repository";
-    backup.set("ETCDR_REPOSITORY", repository);
-    backup.set("ETCDR_IDENTITY", "keys/identity.txt");
+    backup.set_env("ETCDR_REPOSITORY", repository);
+    backup.set_env("ETCDR_IDENTITY", "keys/identity.txt");
 
     let args = ["restore", "latest", "--name", "a", "--data-dir", "new dir", "--initial-cluster"];
-    let receipt = backup.json(&[&args[..], &[&cluster, "--drop-leases"]].concat());
+    let receipt = backup.run_json(&[&args[..], &[&cluster, "--drop-leases"]].concat());
     let dir = backup.path("new dir");
     let other_members = member_commands(&receipt["plan"]["member_commands"]);
     assert_eq!(other_members.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["b", "c"]);
@@ -159,12 +159,12 @@ fn printed_commands_restore_and_start_the_other_members() {
 /// placeholders.
 #[test]
 fn printed_start_command_of_a_single_member_needs_no_changes() {
-    let backup = Backup::without_repository();
-    let file = Source::of(versions::newest()).file.display().to_string();
+    let backup = BackupFixture::without_repository();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let peer = format!("http://127.0.0.1:{}", free_port());
     let cluster = format!("m0={peer}");
     let data_dir = backup.path("it's new");
-    let receipt = backup.json(&[
+    let receipt = backup.run_json(&[
         "restore",
         "--file",
         &file,
@@ -186,20 +186,25 @@ fn printed_start_command_of_a_single_member_needs_no_changes() {
 #[ignore = "extended: slow"]
 fn printed_start_command_configures_tls() {
     let certs = Certs::new();
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::new_with(versions::newest(), 1, dir.path(), Extra::mutual_tls(&certs));
+    let cluster = Cluster::with_settings(
+        versions::newest(),
+        1,
+        dir.path(),
+        ClusterSettings::mutual_tls(&certs),
+    );
     let path_text = |path: &Path| path.display().to_string();
-    backup.set("ETCDCTL_ENDPOINTS", cluster.endpoint());
-    backup.set("ETCDCTL_CACERT", &path_text(&certs.ca));
-    backup.set("ETCDCTL_CERT", &path_text(&certs.client.cert));
-    backup.set("ETCDCTL_KEY", &path_text(&certs.client.key));
+    backup.set_env("ETCDCTL_ENDPOINTS", cluster.endpoint());
+    backup.set_env("ETCDCTL_CACERT", &path_text(&certs.ca));
+    backup.set_env("ETCDCTL_CERT", &path_text(&certs.client.cert));
+    backup.set_env("ETCDCTL_KEY", &path_text(&certs.client.key));
     backup.save();
     drop(cluster);
 
     let peer = format!("m0=https://127.0.0.1:{}", free_port());
     let data_dir = backup.path("d");
-    let receipt = backup.json(&[
+    let receipt = backup.run_json(&[
         "restore",
         "latest",
         "--name",
@@ -227,22 +232,22 @@ fn printed_start_command_configures_tls() {
     let mut running = [spawn_line(&line, &backup, "m0")];
     let client_url = flag_value(&line, "--advertise-client-urls");
     assert!(client_url.starts_with("https://"), "{line}");
-    wait_until_serving(&mut running, client_url, &Extra::mutual_tls(&certs).client_args);
+    wait_until_serving(&mut running, client_url, &ClusterSettings::mutual_tls(&certs).client_args);
 
     // Like the original cluster, the restored member rejects a client without a certificate.
     let mut ctl = command(versions::newest().tool("etcdctl"));
     ctl.env("ETCDCTL_API", "3").args(["--endpoints", client_url, "--cacert", &ca, "get", "a"]);
-    assert_ne!(finish(&mut ctl, &[]).code, 0);
+    assert_ne!(run_to_exit(&mut ctl, &[]).code, 0);
 }
 
 /// A restore with `--replace` and no `--name` keeps the replaced member's name and peer URL. The
 /// printed undo command restores the old data, and clients never see the revision decrease.
 #[test]
 fn printed_undo_command_restores_the_old_data_at_a_higher_revision() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let version = versions::newest();
     let cluster = Cluster::new(version, 1, Path::new(&backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster.ctl(&["put", "/a", "1"]);
     backup.save();
     cluster.ctl(&["put", "/a", "2"]);
@@ -252,16 +257,16 @@ fn printed_undo_command_restores_the_old_data_at_a_higher_revision() {
     std::thread::sleep(Duration::from_secs(1));
     let members = cluster.members.clone();
     let data_dir = members[0].data_dir.display().to_string();
-    let peer = members[0].peer.clone();
+    let peer = members[0].peer_url.clone();
     drop(cluster);
 
-    let receipt = backup.json(&["restore", "latest", "--data-dir", &data_dir, "--replace"]);
+    let receipt = backup.run_json(&["restore", "latest", "--data-dir", &data_dir, "--replace"]);
     let member = &receipt["plan"]["members"][0];
     assert_eq!((&member["name"], &member["peer_urls"][0]), (&"m0".into(), &peer.clone().into()));
-    let inferred = notice(&receipt, "restore.member_inferred");
+    let inferred = notice_text(&receipt, "restore.member_inferred");
     assert!(inferred.contains(wording("restore.member-from-replaced")), "{inferred}");
 
-    let cluster = boot(version, members.clone());
+    let cluster = boot_restored(version, members.clone());
     assert!(cluster.ctl(&["get", "/a"]).contains('1'));
     // After the revision bump, this write has a far higher revision than the replaced data.
     cluster.ctl(&["put", "/a", "3"]);
@@ -279,7 +284,7 @@ fn printed_undo_command_restores_the_old_data_at_a_higher_revision() {
     );
 
     run_line(undo, &backup);
-    let cluster = boot(version, members);
+    let cluster = boot_restored(version, members);
     assert!(cluster.ctl(&["get", "/a"]).contains('2'));
     assert!(
         cluster.revision() > revision_before_undo + 1_000_000,
@@ -292,8 +297,8 @@ fn printed_undo_command_restores_the_old_data_at_a_higher_revision() {
 /// command restores them from there.
 #[test]
 fn printed_undo_command_works_on_a_mount_point() {
-    let (backup, _) = place_with_snapshot(versions::newest());
-    let file = Source::of(versions::newest()).file.display().to_string();
+    let (backup, _) = backup_with_snapshot(versions::newest());
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let script = format!(
         "PATH={}:$PATH; mkdir d && mount -t tmpfs none d || exit 99
         etcdr snapshot restore {file} --data-dir d --name old --initial-advertise-peer-urls \
@@ -303,8 +308,8 @@ fn printed_undo_command_works_on_a_mount_point() {
         cd / && sh -c \"$undo -o json\"",
         bin_dir(&backup).display()
     );
-    let Some(output) = in_namespace(&backup, &script) else { return };
-    let receipt = output.ok().json();
+    let Some(output) = run_in_namespace(&backup, &script) else { return };
+    let receipt = output.assert_ok().json();
     let member = &receipt["plan"]["members"][0];
     assert_eq!(
         (&member["name"], &member["peer_urls"][0]),
@@ -318,10 +323,10 @@ fn printed_undo_command_works_on_a_mount_point() {
 #[test]
 #[ignore = "extended: slow"]
 fn printed_join_command_adds_a_member_to_a_restored_member() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let version = versions::newest();
     let cluster = Cluster::new(version, 3, Path::new(&backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster.ctl(&["put", "/a", "1"]);
     backup.save();
     let mut members = cluster.members.clone();
@@ -329,7 +334,7 @@ fn printed_join_command_adds_a_member_to_a_restored_member() {
     members.truncate(2);
 
     let data_dir = members[0].data_dir.display().to_string();
-    let receipt = backup.json(&["restore", "latest", "--data-dir", &data_dir, "--replace"]);
+    let receipt = backup.run_json(&["restore", "latest", "--data-dir", &data_dir, "--replace"]);
     assert_eq!(receipt["plan"]["members"].as_array().unwrap().len(), 1, "{receipt}");
     let mut join_commands = member_commands(&receipt["plan"]["join_commands"]);
     join_commands.sort();
@@ -350,7 +355,7 @@ fn printed_join_command_adds_a_member_to_a_restored_member() {
         "env {settings} etcd --data-dir {} --listen-peer-urls {} --listen-client-urls {client_url} \
          --advertise-client-urls {client_url}",
         backup.path("next"),
-        members[1].peer,
+        members[1].peer_url,
     );
     running.push(spawn_line(&join_line, &backup, "m1"));
 
@@ -359,7 +364,7 @@ fn printed_join_command_adds_a_member_to_a_restored_member() {
     loop {
         let mut ctl = command(version.tool("etcdctl"));
         ctl.env("ETCDCTL_API", "3").args(["--endpoints", &client_url, "get", "/a"]);
-        let output = finish(ctl.args(["--consistency", "s"]), &[]);
+        let output = run_to_exit(ctl.args(["--consistency", "s"]), &[]);
         if output.stdout_text().contains('1') {
             return;
         }
@@ -372,10 +377,10 @@ fn printed_join_command_adds_a_member_to_a_restored_member() {
 /// member's host.
 #[test]
 fn printed_copy_commands_send_each_directory_to_its_host() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     let restore_dir = backup.path("all members");
     let cluster = "a=https://etcd-a.test:2380,b=https://10.9.8.7:2380,c=https://[fd00::7]:2380";
-    let receipt = backup.json(&[
+    let receipt = backup.run_json(&[
         "restore",
         "latest",
         "--all-members",
@@ -411,7 +416,7 @@ fn printed_copy_commands_send_each_directory_to_its_host() {
     // If all members are local, there is nothing to copy.
     let local = "a=http://127.0.0.1:1,b=http://localhost:2";
     let restore_dir = backup.path("here");
-    let receipt = backup.json(&[
+    let receipt = backup.run_json(&[
         "restore",
         "latest",
         "--all-members",
@@ -426,11 +431,16 @@ fn printed_copy_commands_send_each_directory_to_its_host() {
 fn commands_printed_after_the_demo_work() {
     let certs = Certs::new();
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::new_with(versions::newest(), 1, dir.path(), Extra::mutual_tls(&certs));
-    let mut backup = Backup::without_repository();
-    backup.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
+    let cluster = Cluster::with_settings(
+        versions::newest(),
+        1,
+        dir.path(),
+        ClusterSettings::mutual_tls(&certs),
+    );
+    let mut backup = BackupFixture::without_repository();
+    backup.set_env("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
 
-    let text = backup.run(&["demo", "--keys", "100"]).ok().stdout_text();
+    let text = backup.run(&["demo", "--keys", "100"]).assert_ok().stdout_text();
     let lines = text.lines().skip_while(|line| !line.starts_with(wording("demo.next-steps")));
     let lines: Vec<_> = lines.skip(1).take_while(|line| line.starts_with("  ")).collect();
     assert_eq!(lines.len(), 6, "{text}");
@@ -453,8 +463,8 @@ fn commands_printed_after_the_demo_work() {
 /// The commands that an error suggests include the flags that were passed to the failed command.
 #[test]
 fn suggested_command_includes_the_repository_flag() {
-    let (mut backup, _) = place_with_snapshot(versions::newest());
-    backup.unset("ETCDR_REPOSITORY");
+    let (mut backup, _) = backup_with_snapshot(versions::newest());
+    backup.unset_env("ETCDR_REPOSITORY");
     let repository = backup.repository.clone();
     let output =
         backup.run(&["verify", "latest~5", "--repository", &repository, "--cluster", "default"]);
@@ -492,7 +502,7 @@ fn flags_in_call_chain(code: &str) -> Vec<&str> {
 
 #[test]
 fn typed_commands_have_only_flags_that_exist() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let sources = product_sources().concat();
     let mut checked = 0;
 
@@ -500,7 +510,7 @@ fn typed_commands_have_only_flags_that_exist() {
     for subcommand in Subcommand::ALL.iter().filter(|candidate| **candidate != Subcommand::Rerun) {
         let words = subcommand.command().subcommand;
         let args: Vec<_> = words.iter().map(String::as_str).chain(["--help"]).collect();
-        let help = backup.run(&args).ok().stdout_text();
+        let help = backup.run(&args).assert_ok().stdout_text();
         let documented: BTreeSet<_> =
             help.split(|c: char| !c.is_alphanumeric() && c != '-').collect();
 
@@ -517,7 +527,7 @@ fn typed_commands_have_only_flags_that_exist() {
 /// Every `etcdr` command that the sources quote in backticks must exist, and so must its flags.
 #[test]
 fn commands_quoted_in_messages_and_doc_comments_exist() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let mut quoted_commands = BTreeSet::new();
     for text in product_sources() {
         // Ordinary comments never reach a user, and may quote a mistyped command.

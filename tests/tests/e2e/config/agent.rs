@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
@@ -168,7 +168,7 @@ fn agent_cases() -> Vec<KeyCase> {
             AGENT,
             Inline(|fixture| {
                 let (mut agent, _) = start_agent(fixture, json!({}));
-                until("the page answers", || agent.get("/livez").0 == 200, String::new);
+                wait_until("the page answers", || agent.http_get("/livez").0 == 200, String::new);
                 agent.kill();
             }),
         ),
@@ -217,9 +217,9 @@ fn start_agent(fixture: &ConfigFixture, patch: Value) -> (Agent, String) {
     let mut agent = Agent::new(&fixture.backup, &name, fixture.cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     super::merge(&mut agent.config, patch);
-    agent.write();
+    agent.write_config();
     agent.start(&fixture.backup);
-    let file = agent.file().display().to_string();
+    let file = agent.config_file().display().to_string();
     (agent, file)
 }
 
@@ -235,10 +235,10 @@ fn agent_status(fixture: &ConfigFixture, patch: Value) -> Value {
         !status["schedules"].as_array().is_none_or(Vec::is_empty) && !status["quota"].is_null()
     };
 
-    until(
+    wait_until(
         "it says all",
         || query_status().is_some_and(|status| is_complete(&status)),
-        || agent.said(),
+        || agent.log(),
     );
     let status = query_status().unwrap();
     agent.kill();
@@ -252,7 +252,11 @@ fn check_maintenance_interval(fixture: &ConfigFixture) {
     });
     let (mut agent, _) = start_agent(fixture, patch);
     // With the default interval, this many requests would take minutes.
-    until("it is asked again and again", || metrics_server.request_count() > 8, || agent.said());
+    wait_until(
+        "it is asked again and again",
+        || metrics_server.request_count() > 8,
+        || agent.log(),
+    );
     agent.kill();
 }
 
@@ -269,7 +273,7 @@ fn check_heartbeat_url(fixture: &ConfigFixture) {
         fixture,
         with_frequent_schedule(json!({"watch": {"heartbeat_url": heartbeat_server.url()}})),
     );
-    until("it is called", || heartbeat_server.request_count() > 0, || agent.said());
+    wait_until("it is called", || heartbeat_server.request_count() > 0, || agent.log());
     agent.kill();
 }
 
@@ -279,29 +283,29 @@ fn check_verify(fixture: &ConfigFixture) {
         "restore": {"identities": [fixture.backup.path("keys/identity.txt")]},
     });
     let (mut agent, _) = start_agent(fixture, with_frequent_schedule(patch));
-    agent.says(wording("log.snapshot-verified"));
+    agent.wait_for_log(wording("log.snapshot-verified"));
     agent.kill();
 }
 
 fn check_admin_listen(fixture: &ConfigFixture) {
     let (mut agent, file) = start_agent(fixture, json!({}));
-    agent.says(wording("log.starting"));
+    agent.wait_for_log(wording("log.starting"));
     let pause = || fixture.backup.run(&["--config", &file, "agent", "pause", "often"]);
     let resume = || fixture.backup.run(&["--config", &file, "agent", "resume", "often"]);
-    until("it pauses", || pause().code == 0, || agent.said());
-    resume().ok();
+    wait_until("it pauses", || pause().code == 0, || agent.log());
+    resume().assert_ok();
     agent.kill();
 }
 
 fn check_log_format(fixture: &ConfigFixture) {
     let (mut agent, _) = start_agent(fixture, json!({"agent": {"log_format": "json"}}));
-    agent.says(&format!("\"message\":\"{}\"", wording("log.starting")));
+    agent.wait_for_log(&format!("\"message\":\"{}\"", wording("log.starting")));
     agent.kill();
 }
 
 fn check_log_level(fixture: &ConfigFixture) {
     let (mut agent, _) = start_agent(fixture, json!({"agent": {"log_level": "error"}}));
-    until("the page answers", || agent.get("/livez").0 == 200, || agent.said());
-    assert!(!agent.said().contains(wording("log.starting")), "{}", agent.said());
+    wait_until("the page answers", || agent.http_get("/livez").0 == 200, || agent.log());
+    assert!(!agent.log().contains(wording("log.starting")), "{}", agent.log());
     agent.kill();
 }

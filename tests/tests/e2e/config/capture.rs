@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::fleet::until;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
@@ -67,26 +67,26 @@ fn check_agreement(fixture: &ConfigFixture) {
 
 fn check_rate_limit(fixture: &ConfigFixture) {
     let start = Instant::now();
-    fixture.save(json!({"capture": {"rate_limit": "6MiB"}})).ok();
+    fixture.save(json!({"capture": {"rate_limit": "6MiB"}})).assert_ok();
     // The database has 12 MiB, part of which passes in the rate limiter's initial burst.
     assert!(start.elapsed() > Duration::from_millis(1500), "{:?}", start.elapsed());
 }
 
 fn check_max_hold(fixture: &ConfigFixture) {
     let capture = json!({"rate_limit": "1MiB", "max_hold": "3s"});
-    let output = fixture.save(json!({"capture": capture})).ends_with(1);
-    output.saying(wording("save.max-hold-exceeded"));
+    let output = fixture.save(json!({"capture": capture})).assert_code(1);
+    output.assert_stderr(wording("save.max-hold-exceeded"));
 
     let file = fixture.write_config(json!({"capture": capture}));
     // Overriding the rate limit with a flag leaves `max_hold` from the file in effect.
     let fast_save_args = ["--config", &file, "snapshot", "save", "--rate-limit", "1GiB"];
-    fixture.backup.run(&fast_save_args).ok();
+    fixture.backup.run(&fast_save_args).assert_ok();
 }
 
 fn check_spool(fixture: &ConfigFixture) {
     let spool = json!({"directory": "/proc/no-such-folder"});
-    let output = fixture.save(json!({"capture": {"spool": spool}})).ok();
-    output.saying("/proc/no-such-folder");
+    let output = fixture.save(json!({"capture": {"spool": spool}})).assert_ok();
+    output.assert_stderr("/proc/no-such-folder");
 }
 
 /// Runs a save with the metrics at `url` and the given `back_off` settings. Returns `true` if the
@@ -96,7 +96,7 @@ fn save_backs_off(fixture: &ConfigFixture, url: &str, back_off: Value) -> bool {
     let file = fixture.write_config(json!({"etcd": {"metrics_url": url}, "capture": capture}));
     let mut command = fixture.backup.command(&["--config", &file, "snapshot", "save"]);
     command.env("ETCDR_LOG", "info");
-    let output = etcdr_tests::process::finish(&mut command, &[]).ok();
+    let output = etcdr_tests::process::run_to_exit(&mut command, &[]).assert_ok();
     output.stderr.contains(wording("save.yields-to-etcd"))
 }
 
@@ -147,7 +147,7 @@ fn check_retries(fixture: &ConfigFixture) {
     for (pause, limits_ms) in [("20ms", [20, 40]), ("1ms", [1, 2])] {
         let capture = json!({"retries": 2, "retry_pause": pause});
         let settings = json!({"etcd": {"endpoint": unreachable_url}, "capture": capture});
-        let output = fixture.save(settings).ends_with(1);
+        let output = fixture.save(settings).assert_code(1);
 
         let pauses_ms: Vec<u64> = output
             .stderr
@@ -178,6 +178,8 @@ fn check_nice(fixture: &ConfigFixture) {
     };
 
     let has_configured_priority = || priorities().iter().any(|nice| nice == "7");
-    until("a thread has the priority", has_configured_priority, || format!("{:?}", priorities()));
+    wait_until("a thread has the priority", has_configured_priority, || {
+        format!("{:?}", priorities())
+    });
     assert_eq!(save_process.wait(), 0, "{}", save_process.log());
 }

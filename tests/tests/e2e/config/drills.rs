@@ -117,7 +117,7 @@ fn report_cases() -> Vec<KeyCase> {
 /// scenario.
 fn run_drill(fixture: &ConfigFixture, patch: Value, extra_args: &[&str]) -> Value {
     if fixture.run_json(json!({}), &["snapshot", "list"])["snapshots"] == json!([]) {
-        fixture.save(json!({})).ok();
+        fixture.save(json!({})).assert_ok();
     }
 
     let etcd_dirs: Vec<_> =

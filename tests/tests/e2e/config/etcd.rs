@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, Extra, free_port};
+use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
@@ -38,13 +38,13 @@ pub(super) fn cases() -> Vec<KeyCase> {
 }
 
 fn check_endpoint(fixture: &ConfigFixture) {
-    fixture.save(json!({})).ok();
+    fixture.save(json!({})).assert_ok();
 
     let unreachable_url = format!("http://127.0.0.1:{}", free_port());
     let output = fixture
         .save(json!({"etcd": {"endpoint": unreachable_url}}))
-        .ends_with(1)
-        .saying(&unreachable_url);
+        .assert_code(1)
+        .assert_stderr(&unreachable_url);
     assert!(
         !output.stderr.contains(wording("save.retry")),
         "by hand nothing is tried again unasked: {output:?}"
@@ -53,21 +53,22 @@ fn check_endpoint(fixture: &ConfigFixture) {
     // The `--endpoints` flag overrides the configuration file.
     let file = fixture.write_config(json!({"etcd": {"endpoint": unreachable_url}}));
     let args = ["--config", &file, "snapshot", "save", "--endpoints", fixture.cluster.endpoint()];
-    fixture.backup.run(&args).ok();
+    fixture.backup.run(&args).assert_ok();
 }
 
 /// Checks that a save over mutual TLS succeeds with the setting `etcd.<key>` and fails without it.
 fn check_tls_key(fixture: &ConfigFixture, key: &str) {
     let certs = Certs::new();
     let dir = PathBuf::from(fixture.backup.path(&format!("tls-{key}")));
-    let cluster = Cluster::new_with(versions::newest(), 1, &dir, Extra::mutual_tls(&certs));
+    let cluster =
+        Cluster::with_settings(versions::newest(), 1, &dir, ClusterSettings::mutual_tls(&certs));
     let mut etcd = json!({
         "endpoint": cluster.endpoint(),
         "cacert": certs.ca, "cert": certs.client.cert, "key": certs.client.key,
     });
 
     let cluster_name = format!("tls-{key}");
-    fixture.save(json!({"cluster": cluster_name, "etcd": etcd})).ok();
+    fixture.save(json!({"cluster": cluster_name, "etcd": etcd})).assert_ok();
 
     etcd.as_object_mut().unwrap().remove(key);
     assert_ne!(
@@ -109,11 +110,11 @@ fn back_off_config(url: &str) -> Value {
 
 fn check_metrics_url(fixture: &ConfigFixture) {
     let metrics = StubHttpServer::start(Some(|_| String::new()));
-    fixture.save(back_off_config(&metrics.url())).ok();
+    fixture.save(back_off_config(&metrics.url())).assert_ok();
     assert!(metrics.request_count() > 0);
 
     let unused_metrics = StubHttpServer::start(Some(|_| String::new()));
-    fixture.save(json!({"etcd": {"metrics_url": unused_metrics.url()}})).ok();
+    fixture.save(json!({"etcd": {"metrics_url": unused_metrics.url()}})).assert_ok();
     assert_eq!(
         unused_metrics.request_count(),
         0,
@@ -125,18 +126,24 @@ fn check_dial_timeout(fixture: &ConfigFixture) {
     let silent_server = StubHttpServer::start(None);
     let endpoint = format!("https://{}", silent_server.address);
     let etcd = json!({"endpoint": endpoint, "dial_timeout": "300ms"});
-    fixture.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.3]));
+    fixture
+        .save(json!({"etcd": etcd}))
+        .assert_code(1)
+        .assert_stderr(&wording_with("etcd.timeout", &[&0.3]));
 
     let file = fixture.write_config(json!({"etcd": etcd}));
     let args = ["--config", &file, "snapshot", "save", "--dial-timeout", "400ms"];
-    fixture.backup.run(&args).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.4]));
+    fixture.backup.run(&args).assert_code(1).assert_stderr(&wording_with("etcd.timeout", &[&0.4]));
 }
 
 fn check_command_timeout(fixture: &ConfigFixture) {
     let silent_server = StubHttpServer::start(None);
     let endpoint = format!("http://{}", silent_server.address);
     let etcd = json!({"endpoint": endpoint, "dial_timeout": "60s", "command_timeout": "300ms"});
-    fixture.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("etcd.timeout", &[&0.3]));
+    fixture
+        .save(json!({"etcd": etcd}))
+        .assert_code(1)
+        .assert_stderr(&wording_with("etcd.timeout", &[&0.3]));
 }
 
 fn check_stall_timeout(fixture: &ConfigFixture) {
@@ -144,5 +151,8 @@ fn check_stall_timeout(fixture: &ConfigFixture) {
     let proxy = Proxy::start(upstream, Fault::StallAfter(4 << 20));
     let endpoint = format!("http://{}", proxy.address);
     let etcd = json!({"endpoint": endpoint, "stall_timeout": "600ms"});
-    fixture.save(json!({"etcd": etcd})).ends_with(1).saying(&wording_with("save.stalled", &[&0.6]));
+    fixture
+        .save(json!({"etcd": etcd}))
+        .assert_code(1)
+        .assert_stderr(&wording_with("save.stalled", &[&0.6]));
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
-use etcdr_tests::process::Said;
-use etcdr_tests::s3::S3;
+use etcdr_tests::process::CommandOutput;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::wording::{wording, wording_with};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ macro_rules! replica_retention_case {
             Inline(|fixture| {
                 let retention = json!({"keep_last": 5, $key: $value});
                 let patch = json!({"retention": retention});
-                let report = run_on_replica(fixture, patch, &PRUNE_ARGS).ok().json();
+                let report = run_on_replica(fixture, patch, &PRUNE_ARGS).assert_ok().json();
                 assert_eq!(report["policy"][$key], $value, "{report}");
             }),
         )
@@ -156,20 +156,20 @@ fn check_cluster(fixture: &ConfigFixture) {
     assert_eq!(fixture.run_json(json!({}), &LIST_ARGS)["cluster"], "default");
     fixture
         .run(json!({"cluster": "b"}), &LIST_ARGS)
-        .ends_with(21)
-        .saying(&wording_with("repository.unknown-cluster", &[&"b"]));
+        .assert_code(21)
+        .assert_stderr(&wording_with("repository.unknown-cluster", &[&"b"]));
 
     let args = ["--cluster", "c", "snapshot", "list"];
     fixture
         .run(json!({"cluster": "b"}), &args)
-        .ends_with(21)
-        .saying(&wording_with("repository.unknown-cluster", &[&"c"]));
+        .assert_code(21)
+        .assert_stderr(&wording_with("repository.unknown-cluster", &[&"c"]));
 }
 
 fn check_url(fixture: &ConfigFixture) {
-    fixture.run(json!({}), &LIST_ARGS).ok();
+    fixture.run(json!({}), &LIST_ARGS).assert_ok();
     let missing_url = format!("file://{}", fixture.backup.path("nowhere"));
-    fixture.run(json!({"repository": {"url": missing_url}}), &LIST_ARGS).ends_with(10);
+    fixture.run(json!({"repository": {"url": missing_url}}), &LIST_ARGS).assert_code(10);
 
     // A flag overrides the environment, which overrides the configuration file.
     let file = fixture.write_config(json!({"repository": {"url": missing_url}}));
@@ -177,23 +177,23 @@ fn check_url(fixture: &ConfigFixture) {
         let args = [&["--config", &file][..], flag, &LIST_ARGS].concat();
         let mut command = fixture.backup.command(&args);
         command.env("ETCDR_REPOSITORY", variable);
-        etcdr_tests::process::finish(&mut command, &[])
+        etcdr_tests::process::run_to_exit(&mut command, &[])
     };
 
-    run(&fixture.backup.repository, &[]).ok();
-    run("", &[]).ends_with(10);
-    run("file:///no/such/place", &["--repository", &fixture.backup.repository]).ok();
+    run(&fixture.backup.repository, &[]).assert_ok();
+    run("", &[]).assert_code(10);
+    run("file:///no/such/place", &["--repository", &fixture.backup.repository]).assert_ok();
 }
 
 /// Creates a repository on `s3`. Returns its fixture and the contents of a credentials file for it.
-fn repository_on_s3(s3: &S3) -> (Backup, String) {
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+fn repository_on_s3(s3: &S3Server) -> (BackupFixture, String) {
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let lines = s3.env(&s3.address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
     (backup, lines.collect())
 }
 
 fn check_credentials_file(fixture: &ConfigFixture) {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     let (backup, lines) = repository_on_s3(&s3);
     let valid_file = fixture.write_file("credentials", &lines);
     let secret = lines.lines().find(|line| line.contains("SECRET")).unwrap();
@@ -207,13 +207,13 @@ fn check_credentials_file(fixture: &ConfigFixture) {
         backup.run(&[&["--config", &file][..], &LIST_ARGS].concat())
     };
 
-    list(&valid_file).ok();
+    list(&valid_file).assert_ok();
     assert_ne!(list(&invalid_file).code, 0);
 }
 
 fn check_cacert(fixture: &ConfigFixture) {
     let certs = Certs::new();
-    let s3 = S3::start_with(Arc::new(|_: &Method, _: &str| None), Some(&certs.server));
+    let s3 = S3Server::start_with(Arc::new(|_: &Method, _: &str| None), Some(&certs.server));
     let list_with_ca = |ca: &std::path::Path| {
         let repository = json!({
             "url": s3.url(), "cacert": ca, "retries": 0,
@@ -222,19 +222,19 @@ fn check_cacert(fixture: &ConfigFixture) {
         fixture.run(json!({"repository": repository}), &LIST_ARGS)
     };
 
-    list_with_ca(&certs.ca).ends_with(10);
+    list_with_ca(&certs.ca).assert_code(10);
     assert_ne!(list_with_ca(&certs.wrong_ca).code, 10, "the wrong CA is not trusted");
 }
 
 /// Returns the contents of a credentials file for `s3`, as `NAME=value` lines.
-fn credential_lines(s3: &S3) -> String {
+fn credential_lines(s3: &S3Server) -> String {
     let lines = s3.env(&s3.address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
     lines.collect()
 }
 
 /// Runs a command on the fixture's repository, configured as a replica with `replica_patch`
 /// applied. The primary repository does not exist.
-fn run_on_replica(fixture: &ConfigFixture, replica_patch: Value, args: &[&str]) -> Said {
+fn run_on_replica(fixture: &ConfigFixture, replica_patch: Value, args: &[&str]) -> CommandOutput {
     let mut replica = json!({"name": "second", "url": fixture.backup.repository});
     super::merge(&mut replica, replica_patch);
     let missing_url = format!("file://{}", fixture.backup.path("nowhere"));
@@ -247,23 +247,25 @@ fn run_on_replica(fixture: &ConfigFixture, replica_patch: Value, args: &[&str]) 
 
 fn check_replica_cacert(fixture: &ConfigFixture) {
     let certs = Certs::new();
-    let s3 = S3::start_with(Arc::new(|_: &Method, _: &str| None), Some(&certs.server));
+    let s3 = S3Server::start_with(Arc::new(|_: &Method, _: &str| None), Some(&certs.server));
     let list_with_ca = |ca: &std::path::Path| {
         let credentials = fixture.write_file("tls-credentials", &credential_lines(&s3));
         let replica_patch = json!({"url": s3.url(), "cacert": ca, "credentials_file": credentials});
         run_on_replica(fixture, replica_patch, &LIST_ARGS)
     };
 
-    list_with_ca(&certs.ca).ends_with(10);
+    list_with_ca(&certs.ca).assert_code(10);
     assert_ne!(list_with_ca(&certs.wrong_ca).code, 10, "the wrong CA is not trusted");
 }
 
 fn check_replica_public_key(fixture: &ConfigFixture) {
-    let id = fixture.save(json!({})).ok().stdout_text().trim().to_owned();
+    let id = fixture.save(json!({})).assert_ok().stdout_text().trim().to_owned();
     let verify_args = ["verify", &id, "--level", "manifest"];
-    run_on_replica(fixture, json!({}), &verify_args).ok();
+    run_on_replica(fixture, json!({}), &verify_args).assert_ok();
     let key = json!({"public_key": fixture.backup.path("keys/signing.pub")});
-    run_on_replica(fixture, key, &verify_args).ends_with(12).saying(wording("signature.missing"));
+    run_on_replica(fixture, key, &verify_args)
+        .assert_code(12)
+        .assert_stderr(wording("signature.missing"));
 }
 
 /// Saves a snapshot with `patch` applied to the configuration, and returns its manifest.
@@ -272,7 +274,7 @@ fn save_manifest(fixture: &ConfigFixture, patch: Value) -> Value {
 }
 
 fn check_recipients(fixture: &ConfigFixture) {
-    fixture.backup.run(&["keygen", "--dir", &fixture.backup.path("second")]).ok();
+    fixture.backup.run(&["keygen", "--dir", &fixture.backup.path("second")]).assert_ok();
     let recipient = fixture.backup.path("second/recipient.txt");
     let encryption_with =
         |patch: Value| save_manifest(fixture, patch)["image"]["codec"]["encryption"].clone();
@@ -281,19 +283,19 @@ fn check_recipients(fixture: &ConfigFixture) {
 
     let new_url = format!("file://{}", fixture.backup.path("fresh"));
     let init = json!({"repository": {"url": new_url, "recipients": [recipient]}});
-    fixture.run(init, &["init"]).ok();
+    fixture.run(init, &["init"]).assert_ok();
 }
 
 fn check_signing_key(fixture: &ConfigFixture) {
     let count_signatures = |fixture: &ConfigFixture| {
-        fixture.backup.objects().iter().filter(|key| key.ends_with(".minisig")).count()
+        fixture.backup.object_keys().iter().filter(|key| key.ends_with(".minisig")).count()
     };
     let count_before = count_signatures(fixture);
-    fixture.save(json!({})).ok();
+    fixture.save(json!({})).assert_ok();
     assert_eq!(count_signatures(fixture), count_before);
 
     let patch = json!({"repository": {"signing_key": fixture.backup.path("keys/signing.key")}});
-    fixture.save(patch.clone()).ok();
+    fixture.save(patch.clone()).assert_ok();
     assert_eq!(count_signatures(fixture), count_before + 1);
 
     let _ = fixture.run(patch, &["audit", "--level", "manifest"]);
@@ -305,22 +307,22 @@ fn check_signing_key(fixture: &ConfigFixture) {
 }
 
 fn check_public_key(fixture: &ConfigFixture) {
-    let id = fixture.save(json!({})).ok().stdout_text().trim().to_owned();
+    let id = fixture.save(json!({})).assert_ok().stdout_text().trim().to_owned();
     let verify_args = ["verify", &id, "--level", "manifest"];
-    fixture.run(json!({}), &verify_args).ok();
+    fixture.run(json!({}), &verify_args).assert_ok();
     let patch = json!({"repository": {"public_key": fixture.backup.path("keys/signing.pub")}});
-    fixture.run(patch, &verify_args).ends_with(12).saying(wording("signature.missing"));
+    fixture.run(patch, &verify_args).assert_code(12).assert_stderr(wording("signature.missing"));
 }
 
 /// Saves a snapshot signed with the fixture's key. Then verifies it with a different public key,
 /// and with `trust` as the list of additionally trusted keys.
-fn verify_after_key_change(fixture: &ConfigFixture, trust: Value) -> Said {
+fn verify_after_key_change(fixture: &ConfigFixture, trust: Value) -> CommandOutput {
     let signing = json!({"repository": {"signing_key": fixture.backup.path("keys/signing.key")}});
-    let id = fixture.save(signing).ok().stdout_text().trim().to_owned();
+    let id = fixture.save(signing).assert_ok().stdout_text().trim().to_owned();
 
     let dir = fixture.backup.path("later");
     if !std::path::Path::new(&dir).exists() {
-        fixture.backup.run(&["keygen", "--dir", &dir]).ok();
+        fixture.backup.run(&["keygen", "--dir", &dir]).assert_ok();
     }
 
     let repository = json!({"public_key": format!("{dir}/signing.pub"), "trust": trust});
@@ -330,7 +332,7 @@ fn verify_after_key_change(fixture: &ConfigFixture, trust: Value) -> Said {
 
 fn check_trust(fixture: &ConfigFixture) {
     let old_public_key = fixture.backup.path("keys/signing.pub");
-    verify_after_key_change(fixture, json!([])).ends_with(12);
+    verify_after_key_change(fixture, json!([])).assert_code(12);
     let output = verify_after_key_change(fixture, json!([{"public_key": old_public_key}]));
     assert!(matches!(output.code, 0 | 3), "{output:?}");
 }
@@ -339,8 +341,8 @@ fn check_trust_until(fixture: &ConfigFixture) {
     let old_public_key = fixture.backup.path("keys/signing.pub");
     let trust_until = |time: &str| json!([{"public_key": old_public_key, "until": time}]);
     verify_after_key_change(fixture, trust_until("2020-01-01T00:00:00Z"))
-        .ends_with(12)
-        .saying(&wording_with("signature.key-expired", &[&2020]));
+        .assert_code(12)
+        .assert_stderr(&wording_with("signature.key-expired", &[&2020]));
     let output = verify_after_key_change(fixture, trust_until("2120-01-01T00:00:00Z"));
     assert!(matches!(output.code, 0 | 3), "{output:?}");
 }
@@ -395,7 +397,7 @@ fn count_requests(fixture: &ConfigFixture, retries: u32, retry_for: &str) -> usi
         counter.fetch_add(1, Ordering::SeqCst);
         Some(StatusCode::SERVICE_UNAVAILABLE)
     };
-    let s3 = S3::start_with(Arc::new(reject_all), None);
+    let s3 = S3Server::start_with(Arc::new(reject_all), None);
 
     let file = fixture.write_file("refusing", &credential_lines(&s3));
     let repository = json!({
@@ -406,11 +408,11 @@ fn count_requests(fixture: &ConfigFixture, retries: u32, retry_for: &str) -> usi
 }
 
 fn check_identities(fixture: &ConfigFixture) {
-    fixture.save(json!({})).ok();
+    fixture.save(json!({})).assert_ok();
     let verify_args = ["verify", "latest", "--level", "content"];
-    fixture.run(json!({}), &verify_args).ends_with(12);
+    fixture.run(json!({}), &verify_args).assert_code(12);
     let patch = json!({"restore": {"identities": [fixture.backup.path("keys/identity.txt")]}});
-    fixture.run(patch, &verify_args).ok();
+    fixture.run(patch, &verify_args).assert_ok();
 }
 
 const PRUNE_ARGS: [&str; 2] = ["prune", "--dry-run"];
@@ -453,7 +455,7 @@ fn check_grace(fixture: &ConfigFixture) {
 
     // An audit uses the same grace period as a prune to decide whether an object is an orphan.
     let audit_args = ["audit", "--level", "manifest", "--no-report"];
-    let orphan = fixture.backup.object("default/images/orphan.db");
+    let orphan = fixture.backup.object_path("default/images/orphan.db");
     std::fs::write(&orphan, "x").unwrap();
     let finding_counts =
         |prune: Value| fixture.run_json(json!({"prune": prune}), &audit_args)["counts"].to_string();

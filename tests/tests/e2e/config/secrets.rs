@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use etcdr_tests::backup::files_under;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::Said;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
@@ -70,7 +70,7 @@ fn assert_hidden(secret: &str, location: &str, text: &str) {
     }
 }
 
-fn assert_not_printed(secret: &str, output: &Said) {
+fn assert_not_printed(secret: &str, output: &CommandOutput) {
     assert_hidden(secret, &output.command, &format!("{}\n{}", output.stderr, output.stdout_text()));
 }
 
@@ -96,7 +96,7 @@ fn commands_do_not_reveal_a_secret_given_instead_of_its_path() {
     assert_eq!(keys, covered_keys, "each key that names the file of a secret has a row");
 
     let fixture = ConfigFixture::new();
-    fixture.save(json!({})).ok();
+    fixture.save(json!({})).assert_ok();
     for (key, secret, command) in secret_cases() {
         eprintln!("{key}");
         let patch = config_with_value(key, &secret, &fixture);
@@ -123,7 +123,7 @@ fn agent_pages_log_and_metrics_do_not_reveal_a_misplaced_secret() {
         let mut agent = Agent::new(&fixture.backup, &name, fixture.cluster.endpoint(), "@every 1s");
         merge(&mut agent.config, config_with_value(key, &secret, &fixture));
         agent.config["watch"]["verify"] = json!("structure");
-        agent.write();
+        agent.write_config();
         agent.start(&fixture.backup);
 
         let attempt_messages = [
@@ -131,14 +131,14 @@ fn agent_pages_log_and_metrics_do_not_reveal_a_misplaced_secret() {
             wording("log.snapshot-saved"),
             wording("log.repository-unusable"),
         ];
-        let has_attempted = || attempt_messages.iter().any(|text| agent.said().contains(text));
-        until("a snapshot was tried", has_attempted, || agent.said());
+        let has_attempted = || attempt_messages.iter().any(|text| agent.log().contains(text));
+        wait_until("a snapshot was tried", has_attempted, || agent.log());
         thread::sleep(std::time::Duration::from_millis(500));
 
         for page in ["/", "/status.json", "/metrics", "/readyz", "/drill"] {
-            assert_hidden(&secret, page, &agent.get(page).1);
+            assert_hidden(&secret, page, &agent.http_get(page).1);
         }
-        assert_hidden(&secret, "the log", &agent.said());
+        assert_hidden(&secret, "the log", &agent.log());
         assert_not_stored(&secret, &fixture);
         agent.kill();
     }
@@ -172,7 +172,7 @@ fn start_webhook() -> (String, Arc<Mutex<String>>) {
 #[ignore = "extended: slow"]
 fn decryption_key_is_accepted_from_the_environment_but_rejected_as_an_argument() {
     let fixture = ConfigFixture::new();
-    fixture.save(json!({})).ok();
+    fixture.save(json!({})).assert_ok();
     let (url, received) = start_webhook();
     let file = std::fs::read_to_string(fixture.backup.path("keys/identity.txt")).unwrap();
     let identity = file.lines().last().unwrap().to_owned();
@@ -186,7 +186,7 @@ fn decryption_key_is_accepted_from_the_environment_but_rejected_as_an_argument()
     let drill_with_identity = |value: &str| {
         let mut command = fixture.backup.command(&["--config", &config, "drill"]);
         command.env("ETCDR_IDENTITY", value);
-        let output = etcdr_tests::process::finish(&mut command, &[]);
+        let output = etcdr_tests::process::run_to_exit(&mut command, &[]);
         for secret in [value, &identity] {
             assert_not_printed(secret, &output);
             assert_not_stored(secret, &fixture);
@@ -195,17 +195,20 @@ fn decryption_key_is_accepted_from_the_environment_but_rejected_as_an_argument()
         output
     };
 
-    drill_with_identity(&identity).ok();
-    drill_with_identity(&file).ok();
+    drill_with_identity(&identity).assert_ok();
+    drill_with_identity(&file).assert_ok();
     assert_ne!(drill_with_identity("pass-word-1234").code, 0);
     assert!(received.lock().unwrap().contains("drill-notice"), "the webhook heard of it");
 
     let verify_args = ["verify", "latest", "--level", "content"];
-    fixture.run(json!({"restore": {"identities": [identity]}}), &verify_args).ok();
+    fixture.run(json!({"restore": {"identities": [identity]}}), &verify_args).assert_ok();
     let flag_output =
         fixture.run(json!({}), &[&verify_args[..], &["--identity", &identity]].concat());
     assert_not_printed(&identity, &flag_output);
-    flag_output.ends_with(2).saying(wording("config.identity-not-a-path")).saying("ETCDR_IDENTITY");
+    flag_output
+        .assert_code(2)
+        .assert_stderr(wording("config.identity-not-a-path"))
+        .assert_stderr("ETCDR_IDENTITY");
 
     // The key must also stay hidden when it is passed as any other argument.
     for args in [

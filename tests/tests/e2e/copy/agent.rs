@@ -2,39 +2,39 @@
 
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::notice;
-use etcdr_tests::s3::S3;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::notice_text;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
 /// A cluster, a primary repository in a directory, and a replica in an S3 bucket.
 struct ReplicationFixture {
-    backup: Backup,
+    backup: BackupFixture,
     cluster: Cluster,
-    s3: S3,
+    s3: S3Server,
 }
 
 impl ReplicationFixture {
     fn new() -> Self {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
         cluster.ctl(&["put", "/a", "1"]);
 
-        let s3 = S3::start();
+        let s3 = S3Server::start();
         let lines =
             s3.env(&s3.address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
         std::fs::write(backup.path("bucket.env"), lines.collect::<String>()).unwrap();
 
         let fixture = Self { backup, cluster, s3 };
-        let file = fixture.agent("init", "@daily", json!({})).file().display().to_string();
+        let file = fixture.agent("init", "@daily", json!({})).config_file().display().to_string();
         let recipient = fixture.backup.recipient();
         let init_args =
             ["--config", &file, "--repository", "bucket", "init", "--recipient", &recipient];
-        fixture.backup.run(&init_args).ok();
+        fixture.backup.run(&init_args).assert_ok();
         fixture
     }
 
@@ -48,13 +48,13 @@ impl ReplicationFixture {
         });
         replica.as_object_mut().unwrap().extend(replica_settings.as_object().unwrap().clone());
         agent.config["repositories"] = json!([replica]);
-        agent.write();
+        agent.write_config();
         agent
     }
 
     /// Returns the IDs of the snapshots in the bucket.
     fn copied_ids(&self) -> Vec<String> {
-        let keys = self.s3.objects().into_iter();
+        let keys = self.s3.object_keys().into_iter();
         let manifests = keys.filter(|key| key.contains("/manifests/") && key.ends_with(".json"));
         manifests.map(|key| key.rsplit('/').next().unwrap().replace(".json", "")).collect()
     }
@@ -62,7 +62,7 @@ impl ReplicationFixture {
 
 /// Returns the value of the metric `name` for the replica `bucket`.
 fn replica_metric(agent: &Agent, name: &str) -> Option<f64> {
-    let text = agent.get("/metrics").1;
+    let text = agent.http_get("/metrics").1;
     let prefix = format!("{name}{{repository=\"bucket\"}} ");
     text.lines().find_map(|line| line.strip_prefix(&prefix)).and_then(|value| value.parse().ok())
 }
@@ -81,21 +81,29 @@ fn an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up() {
     let mut agent = fixture.agent("one", "@every 3s", json!({"within": "5s"}));
     agent.start(&fixture.backup);
 
-    until("three are copied", || fixture.copied_ids().len() >= 3, || agent.said());
-    until(
+    wait_until("three are copied", || fixture.copied_ids().len() >= 3, || agent.log());
+    wait_until(
         "nothing waits",
         || replica_metric(&agent, "etcdr_copy_lag_seconds") == Some(0.0),
-        || agent.get("/metrics").1,
+        || agent.http_get("/metrics").1,
     );
     assert_eq!(replica_metric(&agent, "etcdr_copy_within_seconds"), Some(5.0));
-    assert!(agent.get("/").1.contains(wording("page.copies-heading")));
+    assert!(agent.http_get("/").1.contains(wording("page.copies-heading")));
 
     fixture.s3.stop();
-    let count_before = fixture.backup.ids().len();
-    until("it is late", || late_copies_warning(&agent).is_some(), || agent.status().to_string());
-    until("snapshots are taken", || fixture.backup.ids().len() > count_before + 3, || agent.said());
+    let count_before = fixture.backup.snapshot_ids().len();
+    wait_until(
+        "it is late",
+        || late_copies_warning(&agent).is_some(),
+        || agent.status().to_string(),
+    );
+    wait_until(
+        "snapshots are taken",
+        || fixture.backup.snapshot_ids().len() > count_before + 3,
+        || agent.log(),
+    );
     assert!(replica_metric(&agent, "etcdr_copy_lag_seconds").unwrap() > 5.0);
-    assert_eq!(agent.get("/readyz").0, 200, "{}", agent.get("/readyz").1);
+    assert_eq!(agent.http_get("/readyz").0, 200, "{}", agent.http_get("/readyz").1);
 
     let status = agent.status();
     assert!(!status["warnings"].to_string().contains("store.failed"), "{status}");
@@ -111,17 +119,21 @@ fn an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up() {
     );
 
     let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let text = fixture.backup.run(&["status", "--agent", &socket]).ends_with(3).stdout_text();
+    let text = fixture.backup.run(&["status", "--agent", &socket]).assert_code(3).stdout_text();
     assert!(
         text.contains(wording("status.copies-heading"))
             && text.contains(wording("status.copies-late-mark")),
         "{text}"
     );
 
-    fixture.s3.start_again();
-    until("it catches up", || late_copies_warning(&agent).is_none(), || agent.status().to_string());
-    until("all are there", || fixture.copied_ids().len() > count_before, || agent.said());
-    assert!(agent.process().alive());
+    fixture.s3.restart();
+    wait_until(
+        "it catches up",
+        || late_copies_warning(&agent).is_none(),
+        || agent.status().to_string(),
+    );
+    wait_until("all are there", || fixture.copied_ids().len() > count_before, || agent.log());
+    assert!(agent.process().is_running());
 }
 
 #[test]
@@ -133,8 +145,8 @@ fn only_one_agent_copies_and_another_takes_over_when_it_dies() {
         fixture.agent("b", "@every 4s", json!({"within": "3s"})),
     ];
     agents.iter_mut().for_each(|agent| agent.start(&fixture.backup));
-    let combined_logs = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
-    until("five are copied", || fixture.copied_ids().len() >= 5, || combined_logs(&agents));
+    let combined_logs = |agents: &[Agent]| agents.iter().map(Agent::log).collect::<String>();
+    wait_until("five are copied", || fixture.copied_ids().len() >= 5, || combined_logs(&agents));
 
     let copied_total =
         |agent: &Agent| replica_metric(agent, "etcdr_copied_snapshots_total").unwrap_or_default();
@@ -148,7 +160,7 @@ fn only_one_agent_copies_and_another_takes_over_when_it_dies() {
     let busier_agent = usize::from(copied_total(&agents[1]) > copied_total(&agents[0]));
     agents[busier_agent].kill();
     let count_before = fixture.copied_ids().len();
-    until(
+    wait_until(
         "the other one goes on",
         || fixture.copied_ids().len() > count_before + 2,
         || combined_logs(&agents),
@@ -161,35 +173,37 @@ fn only_one_agent_copies_and_another_takes_over_when_it_dies() {
 #[ignore = "extended: slow"]
 fn the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_is_not_to() {
     let fixture = ReplicationFixture::new();
-    let snapshot_file =
-        etcdr_tests::source::Source::of(versions::newest()).file.display().to_string();
-    fixture.backup.run(&["snapshot", "import", &snapshot_file]).ok();
+    let snapshot_file = etcdr_tests::source::SourceSnapshot::for_version(versions::newest())
+        .file
+        .display()
+        .to_string();
+    fixture.backup.run(&["snapshot", "import", &snapshot_file]).assert_ok();
     std::thread::sleep(std::time::Duration::from_secs(3));
 
     let replica_settings = json!({"since": "2s", "retention": {"keep_last": 2}});
     let mut agent = fixture.agent("one", "@every 2s", replica_settings);
     agent.config["prune"] = json!({"cron": "@every 3s"});
     agent.config["retention"] = json!({"keep_last": 100});
-    agent.write();
+    agent.write_config();
     agent.start(&fixture.backup);
 
-    agent.says(&format!("{} repository=\"bucket\"", wording("log.pruned")));
-    until("some are pruned there", || fixture.backup.ids().len() > 6, || agent.said());
-    until(
+    agent.wait_for_log(&format!("{} repository=\"bucket\"", wording("log.pruned")));
+    wait_until("some are pruned there", || fixture.backup.snapshot_ids().len() > 6, || agent.log());
+    wait_until(
         "few are there",
         || fixture.copied_ids().len() <= 4,
         || format!("{:?}", fixture.copied_ids()),
     );
-    let imported = fixture.backup.ids().pop().unwrap();
+    let imported = fixture.backup.snapshot_ids().pop().unwrap();
     assert!(!fixture.copied_ids().contains(&imported), "it is older than `since`");
 
     agent.config["repositories"][0]["copy"] = false.into();
     agent.config["repositories"][0]["since"] = "1h".into();
-    agent.write();
-    until(
+    agent.write_config();
+    wait_until(
         "it only looks",
         || replica_metric(&agent, "etcdr_copy_missing_snapshots") > Some(3.0),
-        || agent.get("/metrics").1,
+        || agent.http_get("/metrics").1,
     );
 }
 
@@ -197,19 +211,19 @@ fn the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_
 #[ignore = "extended: slow"]
 fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     let mut fixture = ReplicationFixture::new();
-    fixture.backup.unset("ETCDR_REPOSITORY");
+    fixture.backup.unset_env("ETCDR_REPOSITORY");
     let mut agents =
         ["a", "b"].map(|name| fixture.agent(name, "@every 4s", json!({"within": "3s"})));
     for agent in &mut agents {
         agent.config["agent"]["takeover"] = json!("2s");
-        agent.write();
+        agent.write_config();
         agent.start(&fixture.backup);
     }
 
-    let log = || agents[0].said();
-    let file = agents[0].file().display().to_string();
+    let log = || agents[0].log();
+    let file = agents[0].config_file().display().to_string();
     let run = |args: &[&str]| fixture.backup.run(&[args, &["--config", &file]].concat());
-    until("there is a copy", || !fixture.copied_ids().is_empty(), log);
+    wait_until("there is a copy", || !fixture.copied_ids().is_empty(), log);
 
     let primary_dir = fixture.backup.path("repository");
     let moved_dir = fixture.backup.path("away");
@@ -221,7 +235,7 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     let reports_newest_in_replica = |agent: &Agent| {
         agent.status().to_string().contains(&wording_with("status.newest-in-replica", &[&"bucket"]))
     };
-    until("both say where it is", || agents.iter().all(reports_newest_in_replica), log);
+    wait_until("both say where it is", || agents.iter().all(reports_newest_in_replica), log);
     assert!(agents[0].status().to_string().contains("store.failed"));
     let newest_id = fixture.copied_ids().into_iter().max().unwrap();
 
@@ -229,19 +243,23 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     // outage.
     let mut late_agent = fixture.agent("c", "@daily", json!({}));
     late_agent.start(&fixture.backup);
-    until("it serves its status", || late_agent.get("/status.json").0 == 200, || late_agent.said());
+    wait_until(
+        "it serves its status",
+        || late_agent.http_get("/status.json").0 == 200,
+        || late_agent.log(),
+    );
     for agent in agents.iter().chain([&late_agent]) {
         let is_counted = || {
             let newest = agent.status()["newest"].take();
             newest["repository"] == "bucket" && newest["id"].as_str() >= Some(&newest_id)
         };
-        until("the snapshot counts", is_counted, || agent.status().to_string());
+        wait_until("the snapshot counts", is_counted, || agent.status().to_string());
     }
     late_agent.kill();
 
     let output = run(&["snapshot", "get", "now", "/a"])
-        .ok()
-        .saying(&wording_with("replica.used", &[&"bucket"]));
+        .assert_ok()
+        .assert_stderr(&wording_with("replica.used", &[&"bucket"]));
     assert_eq!(output.stdout_text().trim(), "2");
 
     // The primary repository returns, but lacks the newest snapshots.
@@ -249,13 +267,13 @@ fn snapshots_go_to_the_replica_during_a_primary_outage_and_are_copied_back() {
     std::fs::remove_file(&primary_dir).or_else(|_| std::fs::remove_dir_all(&primary_dir)).unwrap();
     std::fs::rename(&moved_dir, &primary_dir).unwrap();
     let restored = run(&["restore", "now", "--data-dir", "restored", "--output", "json"]);
-    let receipt = restored.ok().with_notice("replica.newest").json();
-    assert!(notice(&receipt, "replica.newest").contains("bucket"), "{receipt}");
+    let receipt = restored.assert_ok().assert_notice("replica.newest").json();
+    assert!(notice_text(&receipt, "replica.newest").contains("bucket"), "{receipt}");
     assert_eq!(receipt["plan"]["revision"], 3);
 
     agents[0].start(&fixture.backup);
-    until("it is copied back", || run(&["verify", &newest_id]).code == 0, || agents[0].said());
+    wait_until("it is copied back", || run(&["verify", &newest_id]).code == 0, || agents[0].log());
     let is_in_primary = |id: &String| run(&["verify", id]).code == 0;
-    until("all are", || fixture.copied_ids().iter().all(is_in_primary), || agents[0].said());
-    run(&["audit"]).ok();
+    wait_until("all are", || fixture.copied_ids().iter().all(is_in_primary), || agents[0].log());
+    run(&["audit"]).assert_ok();
 }

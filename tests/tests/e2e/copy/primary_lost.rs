@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use etcdr_tests::process::Said;
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::wording::wording_with;
 
 use super::ReplicaFixture;
 
 /// Returns the arguments of the `etcdr restore` command that an error message suggests.
-fn suggested_restore_args(output: &Said) -> Vec<String> {
+fn suggested_restore_args(output: &CommandOutput) -> Vec<String> {
     let text = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     let command = text.split('`').find(|span| span.starts_with("etcdr restore"));
     let command = command.unwrap_or_else(|| panic!("no command in {text}"));
@@ -43,7 +43,8 @@ fn failed_restore_names_the_replicas_and_suggests_a_working_command() {
 
     let primary_dir = fixture.backup.path("repository");
     std::fs::rename(&primary_dir, fixture.backup.path("gone")).unwrap();
-    let output = restore(&second).ends_with(10).saying(&wording_with("replica.has", &[&"bucket"]));
+    let output =
+        restore(&second).assert_code(10).assert_stderr(&wording_with("replica.has", &[&"bucket"]));
     assert!(
         !output.stderr.contains(&wording_with("replica.has", &[&"usb"])),
         "it lacks this one: {output:?}"
@@ -59,7 +60,8 @@ fn failed_restore_names_the_replicas_and_suggests_a_working_command() {
     // If only the snapshot data is missing, the error names the replicas that have it.
     std::fs::rename(fixture.backup.path("gone"), &primary_dir).unwrap();
     std::fs::remove_dir_all(&target).unwrap();
-    std::fs::remove_dir_all(fixture.backup.object("default/images")).unwrap();
-    let output = restore(&first).ends_with(20).saying(&wording_with("replica.has", &[&"usb"]));
+    std::fs::remove_dir_all(fixture.backup.object_path("default/images")).unwrap();
+    let output =
+        restore(&first).assert_code(20).assert_stderr(&wording_with("replica.has", &[&"usb"]));
     assert!(output.stderr.contains(&wording_with("replica.has", &[&"bucket"])), "{output:?}");
 }

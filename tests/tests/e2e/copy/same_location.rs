@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process;
-use etcdr_tests::s3::S3;
-use etcdr_tests::source::Source;
+use etcdr_tests::s3::S3Server;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -26,23 +26,23 @@ enum Location {
 
 /// A primary repository with three snapshots.
 struct AliasFixture {
-    backup: Backup,
+    backup: BackupFixture,
     primary_config: Value,
 }
 
 impl AliasFixture {
-    fn new(backup: Backup, primary_config: Value) -> Self {
+    fn new(backup: BackupFixture, primary_config: Value) -> Self {
         let mut fixture = Self { backup, primary_config };
-        let file = Source::of(versions::newest()).file.display().to_string();
+        let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
         for time in ["2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"] {
-            fixture.backup.run(&["snapshot", "import", &file, "--taken-at", time]).ok();
+            fixture.backup.run(&["snapshot", "import", &file, "--taken-at", time]).assert_ok();
         }
-        fixture.backup.unset("ETCDR_REPOSITORY");
+        fixture.backup.unset_env("ETCDR_REPOSITORY");
         fixture
     }
 
     fn on_disk() -> Self {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let primary_config = json!({"url": backup.repository});
         Self::new(backup, primary_config)
     }
@@ -60,7 +60,7 @@ impl AliasFixture {
     }
 
     fn ids(&self, repository: &str) -> Vec<String> {
-        let list = self.backup.json(&["snapshot", "list", "--repository", repository]);
+        let list = self.backup.run_json(&["snapshot", "list", "--repository", repository]);
         let snapshots = list["snapshots"].as_array().unwrap().iter();
         snapshots.map(|snapshot| snapshot["id"].as_str().unwrap().to_owned()).collect()
     }
@@ -95,13 +95,19 @@ impl AliasFixture {
             Location::Same => {
                 assert_eq!(result, "failed", "{description}: {detail}");
                 let copy_args = ["copy", "--all", "--to", "second"];
-                self.backup.run(&copy_args).ends_with(2).saying(wording("copy.same-repository"));
+                self.backup
+                    .run(&copy_args)
+                    .assert_code(2)
+                    .assert_stderr(wording("copy.same-repository"));
                 let init_args = ["init", "--repository", "second", "--recipient", &recipient];
                 for command in modifying_commands.into_iter().chain([&init_args[..]]) {
                     let args = [command, &["--repository", "second"]].concat();
                     let args = if command == init_args { init_args.to_vec() } else { args };
-                    let output =
-                        self.backup.run(&args).ends_with(64).saying(wording("copy.aliases"));
+                    let output = self
+                        .backup
+                        .run(&args)
+                        .assert_code(64)
+                        .assert_stderr(wording("copy.aliases"));
                     assert!(
                         output.stderr.contains(wording("copy.aliases-safe")),
                         "{description}: {output:?}"
@@ -110,9 +116,9 @@ impl AliasFixture {
             }
             Location::Separate => {
                 assert_eq!(result, "passed", "{description}: {detail}");
-                self.backup.run(&["copy", "--all", "--to", "second"]).ok();
+                self.backup.run(&["copy", "--all", "--to", "second"]).assert_ok();
                 assert_eq!(self.ids("second"), ids_before, "{description}");
-                self.backup.run(&["prune", "--repository", "second"]).ok();
+                self.backup.run(&["prune", "--repository", "second"]).assert_ok();
                 assert_eq!(self.ids("second"), ids_before[..1], "{description}");
             }
         }
@@ -125,7 +131,7 @@ impl AliasFixture {
 }
 
 fn copy_directory(from: &str, to: &str) {
-    process::run(Path::new("cp"), &["-a", from, to]).ok();
+    process::run(Path::new("cp"), &["-a", from, to]).assert_ok();
 }
 
 #[test]
@@ -160,9 +166,9 @@ fn replica_that_aliases_the_primary_directory_is_detected() {
 #[test]
 #[ignore = "extended: slow"]
 fn bucket_reached_by_two_host_names_is_detected_as_an_alias() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     let port = s3.address.rsplit(':').next().unwrap().to_owned();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let credentials = |address: &str| {
         let lines = s3.env(address).into_iter().map(|(name, value)| format!("{name}={value}\n"));
         let file = backup.path(&format!("{}.env", address.replace([':', '/'], "-")));
@@ -181,7 +187,7 @@ fn bucket_reached_by_two_host_names_is_detected_as_an_alias() {
     let url = format!("{}-copies", s3.url());
     fixture.configure(&[("second", json!({"url": url, "credentials_file": by_name}))]);
     let recipient = fixture.backup.recipient();
-    fixture.backup.run(&["init", "--repository", "second", "--recipient", &recipient]).ok();
+    fixture.backup.run(&["init", "--repository", "second", "--recipient", &recipient]).assert_ok();
     fixture.check_replica_commands("another folder", Location::Separate);
 }
 
@@ -196,15 +202,15 @@ fn aliased_replicas_and_nested_repositories_are_reported() {
     fixture.configure(&[("second", json!({"url": path("usb")}))]);
     // For an uninitialized replica, the advice is to initialize that replica, not the primary.
     for args in [&["copy", "--all", "--to", "second"][..], &["prune", "--repository", "second"]] {
-        fixture.backup.run(args).ends_with(10).saying("etcdr init --repository second");
+        fixture.backup.run(args).assert_code(10).assert_stderr("etcdr init --repository second");
     }
-    init("second").ok();
+    init("second").assert_ok();
 
     std::os::unix::fs::symlink(path("usb"), path("usb-link")).unwrap();
     let replicas =
         [("second", json!({"url": path("usb")})), ("third", json!({"url": path("usb-link")}))];
     fixture.configure(&replicas);
-    fixture.backup.run(&["copy", "--all", "--to", "second"]).ok();
+    fixture.backup.run(&["copy", "--all", "--to", "second"]).assert_ok();
 
     assert_eq!(fixture.config_check_result("copies.second").unwrap().0, "passed");
     assert_eq!(fixture.config_check_result("copies.third").unwrap().0, "failed");
@@ -212,15 +218,15 @@ fn aliased_replicas_and_nested_repositories_are_reported() {
         fixture
             .backup
             .run(&["prune", "--repository", name])
-            .ends_with(64)
-            .saying(wording("copy.aliases"));
+            .assert_code(64)
+            .assert_stderr(wording("copy.aliases"));
     }
     assert_eq!(fixture.ids("second").len(), 3);
 
     // A replica inside the primary repository would be lost along with it.
     fixture.configure(&[("inner", json!({"url": path("repository/copies/inner")}))]);
     std::fs::create_dir(path("repository/copies")).unwrap();
-    init("inner").ends_with(3).saying(&wording_with("repository.nested", &[&"primary"]));
+    init("inner").assert_code(3).assert_stderr(&wording_with("repository.nested", &[&"primary"]));
     assert_eq!(fixture.config_check_result("copies.inner").unwrap().0, "passed");
     let (result, detail) = fixture.config_check_result("places.inner").unwrap();
     assert_eq!(result, "warning", "{detail}");
@@ -234,8 +240,8 @@ fn replica_is_pruned_while_the_primary_is_unreachable() {
     let fixture = AliasFixture::on_disk();
     let recipient = fixture.backup.recipient();
     fixture.configure(&[("second", json!({"url": fixture.backup.path("usb")}))]);
-    fixture.backup.run(&["init", "--repository", "second", "--recipient", &recipient]).ok();
-    fixture.backup.run(&["copy", "--all", "--to", "second"]).ok();
+    fixture.backup.run(&["init", "--repository", "second", "--recipient", &recipient]).assert_ok();
+    fixture.backup.run(&["copy", "--all", "--to", "second"]).assert_ok();
 
     // A file in place of the directory makes the primary unreadable, rather than known to be
     // absent.
@@ -249,25 +255,25 @@ fn replica_is_pruned_while_the_primary_is_unreachable() {
         if !home.is_empty() {
             command.env("HOME", fixture.backup.path(home));
         }
-        process::finish(&mut command, &[]).ok();
+        process::run_to_exit(&mut command, &[]).assert_ok();
     }
 
     // A byte-for-byte clone cannot be distinguished from the unreachable primary.
     copy_directory(&fixture.backup.path("away"), &fixture.backup.path("copy"));
     fixture.configure(&[("second", json!({"url": fixture.backup.path("copy")}))]);
-    fixture.backup.run(&prune_args).ends_with(1).saying(wording("copy.possible-aliases"));
+    fixture.backup.run(&prune_args).assert_code(1).assert_stderr(wording("copy.possible-aliases"));
     assert_eq!(fixture.ids("second").len(), 3);
 
     std::fs::remove_file(&primary_dir).unwrap();
     std::fs::rename(fixture.backup.path("away"), &primary_dir).unwrap();
-    fixture.backup.run(&prune_args).ok();
+    fixture.backup.run(&prune_args).assert_ok();
     assert_eq!((fixture.ids("second").len(), fixture.ids("primary").len()), (1, 3));
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn agent_neither_copies_to_nor_prunes_an_alias_of_the_primary() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     std::os::unix::fs::symlink(backup.path("repository"), backup.path("link")).unwrap();
 
@@ -278,12 +284,12 @@ fn agent_neither_copies_to_nor_prunes_an_alias_of_the_primary() {
     agent.config["retention"] = json!({"keep_last": 100});
     agent.config["prune"] = json!({"cron": "@every 2s"});
     agent.config["stream"] = json!({"enabled": true});
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
 
     let alias_message = &wording_with("copy.aliases-named", &[&"second", &"primary"]);
-    agent.says(&format!("second: {alias_message}"));
-    until("all stay", || backup.ids().len() > 4, || agent.said());
+    agent.wait_for_log(&format!("second: {alias_message}"));
+    wait_until("all stay", || backup.snapshot_ids().len() > 4, || agent.log());
     let status = agent.status();
     assert!(status["copies"][0]["error"].as_str().unwrap().contains(alias_message), "{status}");
     assert!(status["warnings"].to_string().contains("prune.failed"), "{status}");

@@ -1,24 +1,30 @@
 //! Tests that drill reports are stored, signed, and rendered as text, HTML and JUnit XML.
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
 
 #[test]
 fn drill_reports_are_stored_and_rendered_as_text_html_and_junit() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let version = versions::newest();
-    backup.set("ETCD_BIN_DIR", &version.dir.display().to_string());
+    backup.set_env("ETCD_BIN_DIR", &version.dir.display().to_string());
     let no_report = backup.run(&["drill", "--last"]);
     assert_eq!(no_report.code, 21, "{no_report:?}");
     assert!(no_report.stderr.contains("`etcdr drill"), "{}", no_report.stderr);
-    backup.run(&["snapshot", "import", &Source::of(version).file.display().to_string()]).ok();
+    backup
+        .run(&[
+            "snapshot",
+            "import",
+            &SourceSnapshot::for_version(version).file.display().to_string(),
+        ])
+        .assert_ok();
 
     // Drill reports have their own signing key. The key that signs snapshots is not trusted for
     // them.
-    backup.run(&["keygen", "--dir", &backup.path("drill-keys")]).ok();
+    backup.run(&["keygen", "--dir", &backup.path("drill-keys")]).assert_ok();
     let config = json!({
         "repository": {"url": backup.repository},
         "drills": {
@@ -32,7 +38,8 @@ fn drill_reports_are_stored_and_rendered_as_text_html_and_junit() {
     let html_file = backup.path("drill.html");
     let junit_file = backup.path("drill.xml");
     let report_flags = ["--html", &html_file, "--junit", &junit_file];
-    let first = backup.json(&[&["--config", &config_file, "drill"], &report_flags[..]].concat());
+    let first =
+        backup.run_json(&[&["--config", &config_file, "drill"], &report_flags[..]].concat());
     assert_eq!(first["verdict"], "proven", "{first:#}");
     let text = std::fs::read_to_string(&html_file).unwrap();
     assert!(text.contains(wording("drill.passed")), "{text}");
@@ -42,19 +49,19 @@ fn drill_reports_are_stored_and_rendered_as_text_html_and_junit() {
 
     // Drill IDs have a resolution of one second, and are ordered at random within it.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    let second = backup.json(&["--config", &config_file, "drill"]);
+    let second = backup.run_json(&["--config", &config_file, "drill"]);
     // This report is unsigned, so a configuration with a public key does not trust it.
-    backup.json(&["drill"]);
-    backup.run(&["--config", &config_file, "drill", "--no-report"]).ok();
-    assert_eq!(backup.json(&["--config", &config_file, "drill", "--last"]), second);
+    backup.run_json(&["drill"]);
+    backup.run(&["--config", &config_file, "drill", "--no-report"]).assert_ok();
+    assert_eq!(backup.run_json(&["--config", &config_file, "drill", "--last"]), second);
 
-    let history = backup.json(&["--config", &config_file, "drill", "history"]);
+    let history = backup.run_json(&["--config", &config_file, "drill", "history"]);
     let drills: Vec<_> =
         history["drills"].as_array().unwrap().iter().map(|entry| &entry["drill"]).collect();
     assert_eq!(drills, [&second["drill"], &first["drill"]]);
     assert_eq!(history["doubtful"].as_array().unwrap().len(), 1, "{history:#}");
 
-    let output = backup.run(&["--config", &config_file, "drill", "history"]).ok();
+    let output = backup.run(&["--config", &config_file, "drill", "history"]).assert_ok();
     assert!(
         output.stdout_text().contains(wording("drill.passed-mark"))
             && output.stderr.contains(wording("drill.report-untrusted"))

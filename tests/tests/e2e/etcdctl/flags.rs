@@ -6,17 +6,17 @@ use std::path::Path;
 use std::thread;
 
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, Extra};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::namespaces;
-use etcdr_tests::process::{command, finish};
-use etcdr_tests::source::Source;
+use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions::newest;
 
 use super::unconfigured_fixture;
 
 #[test]
 fn restore_writes_the_same_directory_as_etcdutl() {
-    let file = Source::of(newest()).file.display().to_string();
+    let file = SourceSnapshot::for_version(newest()).file.display().to_string();
     let cases = [
         ("--data-dir a snapshot restore FILE", "a"),
         ("snapshot --data-dir=b restore FILE", "b"),
@@ -32,8 +32,9 @@ fn restore_writes_the_same_directory_as_etcdutl() {
     for (line, directory) in cases {
         let line = line.replace("FILE", &file);
         let args: Vec<_> = line.split(' ').collect();
-        finish(command(newest().restorer()).args(&args).current_dir(&etcdutl_dir), &[]).ok();
-        backup.run(&args).ok();
+        run_to_exit(command(newest().restore_tool()).args(&args).current_dir(&etcdutl_dir), &[])
+            .assert_ok();
+        backup.run(&args).assert_ok();
 
         for root in [etcdutl_dir.path(), backup.dir()] {
             assert!(root.join(directory).join("member/snap/db").is_file(), "{line}");
@@ -53,7 +54,7 @@ fn auth_token_replaces_user_and_password() {
     for (token, exit_code) in [("not-a-token.1", 1), (token.as_str(), 0)] {
         let flags = ["--endpoints", cluster.endpoint(), "--auth-jwt-token", token];
         let output = backup.run(&[&flags[..], &["snapshot", "save", "saved.db"]].concat());
-        assert!(!output.ends_with(exit_code).stderr.contains(token));
+        assert!(!output.assert_code(exit_code).stderr.contains(token));
         assert_eq!(backup.dir().join("saved.db").exists(), exit_code == 0);
     }
 }
@@ -76,12 +77,12 @@ fn fetch_root_token(endpoint: &str) -> String {
 
 #[test]
 fn endpoints_are_discovered_in_srv_records() {
-    namespaces::isolated(|| {
+    namespaces::run_isolated(|| {
         let backup = unconfigured_fixture();
         let certs = Certs::new();
         let plain = Cluster::new(newest(), 1, Path::new(&backup.path("plain")));
-        let extra = Extra::mutual_tls(&certs);
-        let tls = Cluster::new_with(newest(), 1, Path::new(&backup.path("tls")), extra);
+        let extra = ClusterSettings::mutual_tls(&certs);
+        let tls = Cluster::with_settings(newest(), 1, Path::new(&backup.path("tls")), extra);
         tls.ctl(&["put", "a", "b"]);
 
         std::fs::write("/etc/resolv.conf", "nameserver 127.0.0.1\nsearch test\n").unwrap();
@@ -110,7 +111,7 @@ fn endpoints_are_discovered_in_srv_records() {
             save.env("ETCDCTL_CACERT", &certs.ca);
             save.env("ETCDCTL_CERT", &certs.client.cert).env("ETCDCTL_KEY", &certs.client.key);
 
-            let output = finish(&mut save, &[]);
+            let output = run_to_exit(&mut save, &[]);
             assert_eq!(output.code, i32::from(revision.is_none()), "{flags}: {output:?}");
             if let Some(revision) = revision {
                 assert_eq!(output.json()["revision"], revision, "{flags}");

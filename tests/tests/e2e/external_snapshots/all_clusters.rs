@@ -4,9 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::Method;
@@ -14,9 +14,9 @@ use hyper::Method;
 use super::{external_fixture, format_rows, run_json, snapshot_bytes, write_file};
 
 /// Creates a fixture whose regular etcdr repository has one snapshot of each given cluster.
-fn fixture_with_clusters(clusters: &[&str]) -> Backup {
+fn fixture_with_clusters(clusters: &[&str]) -> BackupFixture {
     let (mut backup, _) = external_fixture();
-    backup.set("ETCDR_REPOSITORY", &backup.repository.clone());
+    backup.set_env("ETCDR_REPOSITORY", &backup.repository.clone());
     write_file(backup.dir(), "a.db", &snapshot_bytes());
     for cluster in clusters {
         run_json(&backup, &format!("snapshot import a.db --cluster {cluster}"), 0);
@@ -34,7 +34,7 @@ fn status_lists_all_clusters_with_the_least_healthy_first() {
     for cluster in [&live[0], &live[1], &live[0]] {
         // Snapshot IDs are ordered with a resolution of one second.
         std::thread::sleep(std::time::Duration::from_secs(1));
-        backup.json(&[
+        backup.run_json(&[
             "snapshot",
             "save",
             "--cluster",
@@ -47,8 +47,8 @@ fn status_lists_all_clusters_with_the_least_healthy_first() {
     let drill = run_json(&backup, "drill --cluster good", 0);
     run_json(&backup, "audit --cluster good", 0);
     run_json(&backup, "status --all-clusters --only gone", 0);
-    fs::remove_dir_all(backup.object("vanishes")).unwrap();
-    fs::remove_dir_all(backup.object("lost-image/images")).unwrap();
+    fs::remove_dir_all(backup.object_path("vanishes")).unwrap();
+    fs::remove_dir_all(backup.object_path("lost-image/images")).unwrap();
 
     let clusters = &run_json(&backup, "status --all-clusters", 3)["clusters"];
     let expected = [
@@ -71,8 +71,8 @@ fn status_lists_all_clusters_with_the_least_healthy_first() {
     let stale = run_json(&backup, "status --all-clusters --only stale", 3);
     assert_eq!(format_rows(&stale["clusters"], &["cluster"]), ["vanishes", "lost-image", "old"]);
 
-    fs::remove_file(backup.object("etcdr.json")).unwrap();
-    let text = backup.run(&["status", "--all-clusters"]).ends_with(1).stdout_text();
+    fs::remove_file(backup.object_path("etcdr.json")).unwrap();
+    let text = backup.run(&["status", "--all-clusters"]).assert_code(1).stdout_text();
     assert!(
         text.contains(wording("status.one-repository-unreachable")) && text.contains("good"),
         "{text}"
@@ -87,13 +87,14 @@ fn status_needs_one_listing_per_cluster_and_caches_the_result() {
         counter.fetch_add(1, Ordering::Relaxed);
         None
     };
-    let s3 = S3::start_with(Arc::new(count_request), None);
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start_with(Arc::new(count_request), None);
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
 
     write_file(backup.dir(), "a.db", &snapshot_bytes());
     (0..5).for_each(|_| drop(run_json(&backup, "snapshot import a.db", 0)));
-    (1..50)
-        .for_each(|number| drop(write_file(&s3.bucket(), format!("etcd/c{number}/holds/x"), b"x")));
+    (1..50).for_each(|number| {
+        drop(write_file(&s3.bucket_dir(), format!("etcd/c{number}/holds/x"), b"x"));
+    });
 
     // The requests are for etcdr.json, the cluster names, one listing per cluster, and three
     // manifests.
@@ -111,8 +112,10 @@ fn status_needs_one_listing_per_cluster_and_caches_the_result() {
 fn shards_cover_every_cluster_exactly_once() {
     let clusters = ["a", "b", "d"];
     let mut backup = fixture_with_clusters(&clusters);
-    backup.run(&["init", "--repository", "./second", "--recipient", &backup.recipient()]).ok();
-    backup.run(&["keygen", "--dir", "new"]).ok();
+    backup
+        .run(&["init", "--repository", "./second", "--recipient", &backup.recipient()])
+        .assert_ok();
+    backup.run(&["keygen", "--dir", "new"]).assert_ok();
     let rotate = "key rotate --to new/recipient.txt --untried --warnings-ok";
 
     for (command, list_field) in [
@@ -129,10 +132,10 @@ fn shards_cover_every_cluster_exactly_once() {
             assert!(!shard_clusters.is_empty(), "{first}");
             covered.extend(shard_clusters);
 
-            let before = backup.objects();
-            backup.set("JOB_COMPLETION_INDEX", index);
+            let before = backup.object_keys();
+            backup.set_env("JOB_COMPLETION_INDEX", index);
             let repeated = run_json(&backup, &format!("{command} --all-clusters --shard 2"), 0);
-            assert_eq!(backup.objects(), before, "{command}");
+            assert_eq!(backup.object_keys(), before, "{command}");
             match list_field {
                 "copies" => assert_eq!(repeated[list_field][0]["totals"]["copied"], 0),
                 "snapshots" => assert!(repeated[list_field][0].is_null(), "{repeated}"),

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, free_port};
-use etcdr_tests::fleet::{get, until};
+use etcdr_tests::fleet::{http_get, wait_until};
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
@@ -106,7 +106,7 @@ fn status_and_audit_report_each_kind_of_stale_backup() {
 
     // The audits must not depend on the revisions that `status` has cached.
     let (mut uncached, _) = external_fixture();
-    uncached.set("ETCDR_REPOSITORY", &format!("files+file://{}", dir.display()));
+    uncached.set_env("ETCDR_REPOSITORY", &format!("files+file://{}", dir.display()));
     for (cluster, _, expected, code) in cases {
         assert_eq!(problems_and_notices(&status, cluster), expected, "{cluster}");
         run_json(&uncached, &format!("audit --cluster {cluster}"), code);
@@ -128,7 +128,7 @@ fn file_overwritten_with_the_same_data_is_stale() {
 }
 
 /// Runs a drill, and returns its verdict followed by the outcomes of its freshness checks.
-fn drill_freshness(backup: &Backup, cluster: &str, code: i32) -> Vec<String> {
+fn drill_freshness(backup: &BackupFixture, cluster: &str, code: i32) -> Vec<String> {
     let drill = run_json(backup, &format!("drill latest --cluster {cluster}"), code);
     let mut checks = format_rows(&drill["scenarios"][0]["checks"], &["name", "outcome"]);
     checks.retain(|check| check.starts_with("snapshot.fresh"));
@@ -163,8 +163,12 @@ fn drill_and_monitor_only_agent_report_stale_data() {
     let _agent = backup.spawn(&["agent"]);
     for (cluster, stale) in [("idle", 0), ("same", 1)] {
         let line = format!("etcd_cluster=\"{cluster}\",problem=\"stale\"}} {stale}");
-        until(&line, || get(port, "/metrics").1.contains(&line), || get(port, "/metrics").1);
+        wait_until(
+            &line,
+            || http_get(port, "/metrics").1.contains(&line),
+            || http_get(port, "/metrics").1,
+        );
     }
-    let page = get(port, "/").1;
+    let page = http_get(port, "/").1;
     assert!(page.contains("idle/e-") && page.contains("same/e-"), "{page}");
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use etcdr_tests::source::Source;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::{skip, versions};
 
 use super::{
@@ -18,9 +18,9 @@ fn archives_are_read_from_a_directory_by_path_and_by_import() {
     }
 
     let (backup, dir) = external_fixture();
-    let source = Source::of(versions::newest());
+    let source = SourceSnapshot::for_version(versions::newest());
     let bytes = source.bytes();
-    let mut raw = fs::read(&source.raw).unwrap();
+    let mut raw = fs::read(&source.raw_db).unwrap();
 
     // Adds more sparse extents than the four that fit in a GNU tar header.
     for _ in 0..30 {
@@ -53,7 +53,7 @@ fn archives_are_read_from_a_directory_by_path_and_by_import() {
         ),
     ];
 
-    let revision = source.load.revision;
+    let revision = source.workload.revision;
     for (name, archive) in cases {
         let path = write_file(&dir, name, &archive).display().to_string();
         assert_eq!(run_json(&backup, &format!("verify {name}"), 0)["revision"], revision, "{name}");

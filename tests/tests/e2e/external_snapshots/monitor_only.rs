@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use etcdr_tests::backup::{assert_valid, files_under};
+use etcdr_tests::backup::{assert_matches_schema, files_under};
 use etcdr_tests::etcd::{Cluster, free_port};
-use etcdr_tests::fleet::{get, until};
+use etcdr_tests::fleet::{http_get, wait_until};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording_with;
 use serde_json::json;
@@ -34,7 +34,7 @@ fn monitor_only_agent_drills_the_newest_files_and_reports_each_problem() {
         "agent": { "http": format!("127.0.0.1:{port}") },
     });
     fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
-    let check_text = backup.run(&["config", "check"]).ends_with(1).stdout_text();
+    let check_text = backup.run(&["config", "check"]).assert_code(1).stdout_text();
     assert!(
         check_text.contains(&wording_with("config.cluster-count", &[&2]))
             && check_text.contains("watched.away"),
@@ -45,7 +45,11 @@ fn monitor_only_agent_drills_the_newest_files_and_reports_each_problem() {
     let mut agent = backup.spawn(&["agent"]);
     let wait_for_metric = |line: &str| {
         let log = || fs::read_to_string(backup.path("spawned.log")).unwrap();
-        until(line, || get(port, "/metrics").1.contains(line), || get(port, "/metrics").1 + &log());
+        wait_until(
+            line,
+            || http_get(port, "/metrics").1.contains(line),
+            || http_get(port, "/metrics").1 + &log(),
+        );
     };
     let wait_for_problem = |cluster: &str, kind: &str, value: u8| {
         wait_for_metric(&format!("etcd_cluster=\"{cluster}\",problem=\"{kind}\"}} {value}"));
@@ -59,10 +63,12 @@ fn monitor_only_agent_drills_the_newest_files_and_reports_each_problem() {
         "etcdr_watch_target_age_seconds{repository=\"cron\",etcd_cluster=\"good\"} 10800",
     );
 
-    let (_, response) = get(port, "/status.json");
-    assert_valid(&serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap());
+    let (_, response) = http_get(port, "/status.json");
+    assert_matches_schema(
+        &serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap(),
+    );
     let drill_failure = wording_with("drill.bad-file", &[&format!("bad/a-{SNAPSHOT_TIME}")]);
-    assert!(get(port, "/").1.contains(&drill_failure));
+    assert!(http_get(port, "/").1.contains(&drill_failure));
     assert_eq!(files_under(&dir), before);
 
     agent.signal("TERM");

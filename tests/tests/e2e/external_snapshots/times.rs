@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use serde_json::Value;
 
 use super::{
@@ -15,7 +15,7 @@ const HOUR_SECONDS: u64 = 3600;
 const MIDNIGHT: u64 = SNAPSHOT_TIME - SNAPSHOT_TIME % (24 * HOUR_SECONDS);
 
 /// Returns the file that `name` selects, and the number of warnings that the command prints.
-fn resolve(backup: &Backup, cluster: &str, name: &str) -> (String, usize) {
+fn resolve(backup: &BackupFixture, cluster: &str, name: &str) -> (String, usize) {
     let output = backup.run(&["verify", name, "--cluster", cluster, "--output", "json"]);
     assert!([0, 3].contains(&output.code), "{cluster} {name}: {}", output.stderr);
     let subject = output.json()["subject"].as_str().unwrap().to_owned();
@@ -102,14 +102,14 @@ fn file_is_selected_by_its_name() {
 
     // `etcd.db` matches two files, and `test.db` is only a substring of a file name.
     for name in ["etcd.db", "test.db"] {
-        backup.run(&["verify", name]).ends_with(21);
+        backup.run(&["verify", name]).assert_code(21);
     }
-    backup.run(&["verify", "latest.db", "--repository", &backup.repository]).ends_with(2);
+    backup.run(&["verify", "latest.db", "--repository", &backup.repository]).assert_code(2);
 }
 
 #[test]
 fn import_takes_the_snapshot_time_from_the_file_name() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let file = format!("etcd-snapshot-a-{SNAPSHOT_TIME}");
     super::write_file(backup.dir(), Path::new(&file), &snapshot_bytes());
     let imported = run_json(&backup, &format!("snapshot import {file}"), 0);

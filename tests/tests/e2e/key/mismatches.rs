@@ -1,10 +1,10 @@
 //! Mismatched keys are reported before a restore needs them, and every agent shows the recipients
 //! that it encrypts to.
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::clock::next_second;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::finish;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::run_to_exit;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ fn has_warning(agent: &Agent, code: &str) -> bool {
 }
 
 /// Runs `config check` on a configuration, and returns the result of the check called `name`.
-fn config_check_result(backup: &Backup, config: &Value, name: &str) -> String {
+fn config_check_result(backup: &BackupFixture, config: &Value, name: &str) -> String {
     let file = backup.path("checked.yaml");
     std::fs::write(&file, config.to_string()).unwrap();
     let report = backup.run(&["config", "check", "--config", &file, "-o", "json"]).json();
@@ -29,11 +29,11 @@ fn config_check_result(backup: &Backup, config: &Value, name: &str) -> String {
 
 #[test]
 fn keys_that_would_prevent_a_restore_are_reported_when_saving() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let (other_identity, _) = generate_key_pair(&backup, "other");
-    backup.unset("ETCDR_REPOSITORY");
-    backup.unset("ETCDR_IDENTITY");
+    backup.unset_env("ETCDR_REPOSITORY");
+    backup.unset_env("ETCDR_IDENTITY");
 
     let key_path = |name: &str| backup.path(&format!("keys/{name}"));
     let own_identity = key_path("identity.txt");
@@ -78,7 +78,7 @@ fn keys_that_would_prevent_a_restore_are_reported_when_saving() {
         assert_eq!(config_check_result(&backup, &config, name), result, "{config}");
 
         let save = ["snapshot", "save", "--config", &backup.path("checked.yaml")];
-        let output = backup.run(&save).ends_with(code).saying(text);
+        let output = backup.run(&save).assert_code(code).assert_stderr(text);
         let mentions_keys = ["identities", "_key"].iter().any(|word| output.stderr.contains(word));
         assert_eq!(mentions_keys, !text.is_empty(), "{output:?}");
     }
@@ -92,47 +92,51 @@ fn keys_that_would_prevent_a_restore_are_reported_when_saving() {
 
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
     agent.config["repository"]["public_key"] = json!(public_key);
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    agent.says(wording("log.key-mismatch"));
-    until("it is shown", || has_warning(&agent, "keys.apart"), || agent.said());
-    assert!(agent.get("/").1.contains(wording("key.signing-key-unset")), "{}", agent.get("/").1);
+    agent.wait_for_log(wording("log.key-mismatch"));
+    wait_until("it is shown", || has_warning(&agent, "keys.apart"), || agent.log());
+    assert!(
+        agent.http_get("/").1.contains(wording("key.signing-key-unset")),
+        "{}",
+        agent.http_get("/").1
+    );
     agent.kill();
 }
 
 #[test]
 fn agents_show_their_recipients_and_which_other_agents_differ() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let own_recipient = backup.recipient();
     let (_, new_recipient) = generate_key_pair(&backup, "new");
     let mut agents = ["a", "b"].map(|name| {
         let mut agent = Agent::new(&backup, name, cluster.endpoint(), "@every 2s");
         agent.config["agent"]["state_dir"] = json!(backup.path(&format!("state-{name}")));
-        agent.write();
+        agent.write_config();
         agent
     });
     agents.iter_mut().for_each(|agent| agent.start(&backup));
-    agents.iter().for_each(|agent| agent.says(wording("log.recipients")));
+    agents.iter().for_each(|agent| agent.wait_for_log(wording("log.recipients")));
 
     let shows_recipients =
         |agent: &Agent, recipients: &[&String]| agent.status()["recipients"] == json!(recipients);
-    let logs = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
+    let logs = |agents: &[Agent]| agents.iter().map(Agent::log).collect::<String>();
     let all_show = |agents: &[Agent], recipients: &[&String]| {
         agents.iter().all(|agent| shows_recipients(agent, recipients))
     };
-    until("both show it", || all_show(&agents, &[&own_recipient]), || logs(&agents));
-    assert!(agents[0].get("/").1.contains(&own_recipient));
+    wait_until("both show it", || all_show(&agents, &[&own_recipient]), || logs(&agents));
+    assert!(agents[0].http_get("/").1.contains(&own_recipient));
     assert_eq!(agents[0].status()["other_recipients"], Value::Null);
 
     // Only the first agent's host accepts the new recipient list.
-    backup.run(&["key", "add", &new_recipient]).ok();
-    backup.run(&["key", "remove", &own_recipient]).ok();
+    backup.run(&["key", "add", &new_recipient]).assert_ok();
+    backup.run(&["key", "remove", &own_recipient]).assert_ok();
     let accept = |agent: &Agent| {
-        let file = agent.file().display().to_string();
+        let file = agent.config_file().display().to_string();
         backup
             .run(&["--config", &file, "repository", "accept", "--recipient", &new_recipient])
-            .ok();
+            .assert_ok();
     };
     accept(&agents[0]);
 
@@ -140,13 +144,15 @@ fn agents_show_their_recipients_and_which_other_agents_differ() {
         shows_recipients(&agents[0], &[&new_recipient])
             && has_warning(&agents[0], "recipients.differ")
     };
-    until("the first one says who differs", reports_difference, || agents[0].status().to_string());
+    wait_until("the first one says who differs", reports_difference, || {
+        agents[0].status().to_string()
+    });
     let status = agents[0].status();
     assert_eq!(status["other_recipients"][0]["agent"], "b", "{status}");
     assert_eq!(status["other_recipients"][0]["recipients"], json!([own_recipient]), "{status}");
 
     let socket = agents[0].config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
-    let text = backup.run(&["status", "--agent", &socket]).ends_with(3).stdout_text();
+    let text = backup.run(&["status", "--agent", &socket]).assert_code(3).stdout_text();
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
         text.contains(&new_recipient)
@@ -157,18 +163,18 @@ fn agents_show_their_recipients_and_which_other_agents_differ() {
     accept(&agents[1]);
     let agents_agree =
         || all_show(&agents, &[&new_recipient]) && !has_warning(&agents[0], "recipients.differ");
-    until("both are one again", agents_agree, || agents[0].status().to_string());
+    wait_until("both are one again", agents_agree, || agents[0].status().to_string());
 }
 
 /// Every host that saves has the signing key, so without an operator key any of them could add a
 /// recipient for all hosts.
 #[test]
 fn only_the_operator_key_changes_the_recipients_for_all_hosts() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let own_recipient = backup.recipient();
     let (_, new_recipient) = generate_key_pair(&backup, "operator");
     let operator_key = backup.path("operator/signing.key");
-    backup.unset("ETCDR_REPOSITORY");
+    backup.unset_env("ETCDR_REPOSITORY");
     let mut repository = json!({
         "url": backup.repository,
         "public_key": backup.path("keys/signing.pub"),
@@ -183,44 +189,44 @@ fn only_the_operator_key_changes_the_recipients_for_all_hosts() {
     let run_on_host = |home: &str, args: &[&str]| {
         let mut command = backup.command(args);
         command.env("HOME", backup.path(home));
-        finish(&mut command, &[])
+        run_to_exit(&mut command, &[])
     };
     let show = |home: &str| run_on_host(home, &["repository", "show", "-o", "json"]);
     // Signature timestamps have a resolution of one second.
     let run_next_second = |change: &[&str]| {
-        next_second();
+        wait_for_next_second();
         backup.run(change)
     };
 
     // The recipient list has no operator signature yet, so a new host does not trust it.
-    show("new").ends_with(12).saying("operator_key");
+    show("new").assert_code(12).assert_stderr("operator_key");
     for change in [&["key", "add", &new_recipient][..], &["repository", "sign"]] {
-        backup.run(change).ends_with(12).saying(wording("key.operator-key-required"));
+        backup.run(change).assert_code(12).assert_stderr(wording("key.operator-key-required"));
     }
 
-    run_next_second(&["repository", "sign", "--signing-key", &operator_key]).ok();
-    assert_eq!(show("new").ok().json()["used"], json!([own_recipient]));
+    run_next_second(&["repository", "sign", "--signing-key", &operator_key]).assert_ok();
+    assert_eq!(show("new").assert_ok().json()["used"], json!([own_recipient]));
 
     // The host records the list that it used last in its local state.
-    run_on_host("new", &["key", "list"]).ok();
-    run_next_second(&["key", "add", &new_recipient, "--signing-key", &operator_key]).ok();
+    run_on_host("new", &["key", "list"]).assert_ok();
+    run_next_second(&["key", "add", &new_recipient, "--signing-key", &operator_key]).assert_ok();
     assert_eq!(
-        show("new").ok().json()["used"],
+        show("new").assert_ok().json()["used"],
         json!([own_recipient, new_recipient]),
         "it follows by itself"
     );
-    run_on_host("new", &["key", "list"]).ok();
+    run_on_host("new", &["key", "list"]).assert_ok();
 
     // An attacker on a host that saves signs their own list, with the operator key removed from the
     // configuration.
     repository.as_object_mut().unwrap().remove("operator_key");
     write_config("thief.yaml", &repository);
     run_next_second(&["key", "remove", &own_recipient, "--config", &backup.path("thief.yaml")])
-        .ok();
-    let report = show("new").ends_with(3).json();
+        .assert_ok();
+    let report = show("new").assert_code(3).json();
     assert_eq!(
         (&report["used"], &report["signature"]),
         (&json!([own_recipient, new_recipient]), &json!("bad"))
     );
-    show("newer").ends_with(12);
+    show("newer").assert_code(12);
 }

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::certs::{Certs, Pair};
-use etcdr_tests::fleet::until;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::certs::{CertKeyPair, Certs};
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::{Said, run};
+use etcdr_tests::process::{CommandOutput, run};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
@@ -15,17 +15,17 @@ use super::wait_for_member_id;
 
 #[test]
 fn expired_certificate_is_reported_and_renewal_needs_no_restart() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let certs = Certs::new();
     let server_file = |extension: &str| backup.path(&format!("server{extension}"));
-    let install = |pair: &Pair| {
+    let install = |pair: &CertKeyPair| {
         fs::copy(&pair.cert, server_file(".pem")).unwrap();
         fs::copy(&pair.key, server_file(".key")).unwrap();
     };
 
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
-    let url = node.client.replace("http:", "https:");
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
+    let url = node.client_url.replace("http:", "https:");
     let mut settings = node.config["node"]["flags"].take();
     settings["listen-client-urls"] = json!(url);
     settings["advertise-client-urls"] = json!(url);
@@ -41,11 +41,11 @@ fn expired_certificate_is_reported_and_renewal_needs_no_restart() {
     let cert = &certs.client.cert;
     let key = &certs.client.key;
     node.config["etcd"] = json!({"endpoint": url, "cacert": certs.ca, "cert": cert, "key": key});
-    node.write();
+    node.write_config();
     install(&certs.server);
     node.start(&backup);
 
-    let etcdctl = |args: &[&str]| -> Said {
+    let etcdctl = |args: &[&str]| -> CommandOutput {
         let flags = [("endpoints", url.clone()), ("cacert", certs.ca.display().to_string())];
         let client_flags =
             [("cert", cert.display().to_string()), ("key", key.display().to_string())];
@@ -57,21 +57,21 @@ fn expired_certificate_is_reported_and_renewal_needs_no_restart() {
         run(&version.tool("etcdctl"), &all_args)
     };
 
-    until("it serves", || etcdctl(&["put", "k", "v"]).code == 0, || node.said());
+    wait_until("it serves", || etcdctl(&["put", "k", "v"]).code == 0, || node.log());
     let member_id = wait_for_member_id(&node);
     node.stop();
 
-    install(&certs.expired);
+    install(&certs.expired_client);
     node.start(&backup);
-    let is_reported = || node.said().contains(wording("node.certificate-expired"));
-    until("it is said", is_reported, || node.said());
-    node.is("running", wording("node.healthy"));
+    let is_reported = || node.log().contains(wording("node.certificate-expired"));
+    wait_until("it is said", is_reported, || node.log());
+    node.wait_for_phase("running", wording("node.healthy"));
     assert_ne!(etcdctl(&["get", "k"]).code, 0, "clients refuse it");
     let pid = node.etcd_pid();
 
     install(&certs.server);
-    until("it serves again", || etcdctl(&["get", "k"]).code == 0, || node.said());
-    assert_eq!(etcdctl(&["get", "k"]).ok().stdout_text(), "k\nv\n");
+    wait_until("it serves again", || etcdctl(&["get", "k"]).code == 0, || node.log());
+    assert_eq!(etcdctl(&["get", "k"]).assert_ok().stdout_text(), "k\nv\n");
     assert_eq!(
         (node.etcd_pid(), wait_for_member_id(&node)),
         (pid, member_id),

@@ -7,8 +7,8 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::fleet::until;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording_with;
@@ -28,19 +28,26 @@ fn full_disk_does_not_cause_data_to_be_discarded() {
         return;
     }
 
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     fs::create_dir(backup.path("small")).unwrap();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
     node.config["node"]["flags"]["data-dir"] = json!(backup.path("small/etcd"));
     node.config["node"]["on_data_loss"] = json!("join");
     node.config["node"]["restarts"] = json!(1);
-    node.write();
+    node.write_config();
 
-    node.start_by(&backup, &["unshare", "-Urm", "/bin/sh", "-uc", MOUNT_SMALL_DISK_SCRIPT, "sh"]);
-    let mount_failed = || node.said().contains("unshare") || node.said().contains("mount:");
-    until("it starts", || mount_failed() || node.status()["phase"] == "running", || node.said());
-    assert!(!mount_failed(), "cannot mount a small file system: {}", node.said());
+    node.start_wrapped(
+        &backup,
+        &["unshare", "-Urm", "/bin/sh", "-uc", MOUNT_SMALL_DISK_SCRIPT, "sh"],
+    );
+    let mount_failed = || node.log().contains("unshare") || node.log().contains("mount:");
+    wait_until(
+        "it starts",
+        || mount_failed() || node.status()["phase"] == "running",
+        || node.log(),
+    );
+    assert!(!mount_failed(), "cannot mount a small file system: {}", node.log());
     wait_until_serving(version, &node);
     let member_id = wait_for_member_id(&node);
 
@@ -53,15 +60,16 @@ fn full_disk_does_not_cause_data_to_be_discarded() {
     let mut acknowledged = 0;
     while etcdctl(version, &node, &["put", &format!("k{acknowledged:03}"), &value]).code == 0 {
         acknowledged += 1;
-        assert!(acknowledged < 900, "the disk has room: {}", node.said());
+        assert!(acknowledged < 900, "the disk has room: {}", node.log());
     }
-    node.is("waiting", &wording_with("node.crash-loop-disk-full", &[&2]));
-    assert!(node.said().contains("no space left on device"), "{}", node.said());
+    node.wait_for_phase("waiting", &wording_with("node.crash-loop-disk-full", &[&2]));
+    assert!(node.log().contains("no space left on device"), "{}", node.log());
 
     drop(filler);
     fs::remove_file(disk_root.join("filler")).unwrap();
     wait_until_serving(version, &node);
-    let keys = etcdctl(version, &node, &["get", "k", "--prefix", "--keys-only"]).ok().stdout_text();
+    let keys =
+        etcdctl(version, &node, &["get", "k", "--prefix", "--keys-only"]).assert_ok().stdout_text();
     let count = keys.lines().filter(|line| line.starts_with('k')).count();
     assert!(count >= acknowledged, "{count} of {acknowledged}");
     assert_eq!(wait_for_member_id(&node), member_id);

@@ -4,11 +4,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::fleet::until;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
-use etcdr_tests::process::{Running, command};
+use etcdr_tests::process::{BackgroundProcess, command};
 use etcdr_tests::skip;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
@@ -33,7 +33,7 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
         return skip::record("needs an etcd from 3.5.1 to 3.5.19");
     };
 
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let mut nodes = start_three_nodes(&backup, affected_version, "join");
     let old_id = wait_for_member_id(&nodes[2]);
     nodes[2].kill_etcd();
@@ -42,7 +42,7 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
         let ids = voter_ids(affected_version, &nodes[0]);
         ids.len() == 3 && !ids.contains(&old_id)
     };
-    until("there are three voters again", is_replaced, || nodes[2].said());
+    wait_until("there are three voters again", is_replaced, || nodes[2].log());
     wait_until_serving(affected_version, &nodes[2]);
 
     nodes[0].stop();
@@ -52,7 +52,7 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
 
     // The same etcd version starts again, and the supervisor reports the stale learner.
     nodes[0].start(&backup);
-    nodes[0].is("running", wording("node.stale-learner"));
+    nodes[0].wait_for_phase("running", wording("node.stale-learner"));
     assert!(nodes[0].status()["next"].as_str().unwrap().contains("3.5.26"));
     nodes[0].stop();
 
@@ -64,9 +64,9 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
     fs::write(format!("{bin_dir}/etcd"), fake_etcd).unwrap();
     fs::set_permissions(format!("{bin_dir}/etcd"), fs::Permissions::from_mode(0o755)).unwrap();
     nodes[0].config["node"]["etcd_bin_dir"] = json!(bin_dir);
-    nodes[0].write();
+    nodes[0].write_config();
     nodes[0].start(&backup);
-    nodes[0].is("waiting", &wording_with("node.unsafe-upgrade", &[&"3.6.14"]));
+    nodes[0].wait_for_phase("waiting", &wording_with("node.unsafe-upgrade", &[&"3.6.14"]));
     assert!(!fs::exists(format!("{bin_dir}/etcd.started")).unwrap(), "it was started");
     nodes[0].stop();
 
@@ -83,7 +83,7 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
             node.stop();
         }
         node.config["node"]["etcd_bin_dir"] = json!(fixed_version.dir);
-        node.write();
+        node.write_config();
         node.start(&backup);
         wait_until_serving(fixed_version, node);
     }
@@ -96,32 +96,32 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
 
 #[test]
 fn adopt_accepts_the_data_of_another_member() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let mut node = start_single_node(&backup, versions::newest());
     let member_id = wait_for_member_id(&node);
     node.stop();
 
-    let file = node.state("member.json");
+    let file = node.state_file("member.json");
     let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     record["member_id"] = json!("1");
     fs::write(file, record.to_string()).unwrap();
     node.start(&backup);
-    node.is("waiting", wording("node.other-member"));
+    node.wait_for_phase("waiting", wording("node.other-member"));
 
-    node.ask(&backup, &["adopt"]).ok();
+    node.run_subcommand(&backup, &["adopt"]).assert_ok();
     wait_until_serving(versions::newest(), &node);
     assert_eq!(wait_for_member_id(&node), member_id);
 }
 
 #[test]
 fn promote_makes_a_learner_a_voting_member() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let node = start_single_node(&backup, version);
 
     let peer = format!("http://127.0.0.1:{}", free_port());
     let client = format!("http://127.0.0.1:{}", free_port());
-    etcdctl(version, &node, &["member", "add", "b", "--learner", "--peer-urls", &peer]).ok();
+    etcdctl(version, &node, &["member", "add", "b", "--learner", "--peer-urls", &peer]).assert_ok();
     let existing = node.config["node"]["flags"]["initial-cluster"].as_str().unwrap();
     let mut etcd = command(version.tool("etcd"));
     etcd.args([
@@ -133,10 +133,14 @@ fn promote_makes_a_learner_a_voting_member() {
     etcd.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     etcd.args(["--initial-cluster", &format!("{existing},b={peer}")]);
-    let learner = Running::start(&mut etcd, &backup.dir().join("b.log"));
+    let learner = BackgroundProcess::start(&mut etcd, &backup.dir().join("b.log"));
     assert_eq!(voter_ids(version, &node).len(), 1);
 
     // etcd rejects the promotion until the learner has caught up.
-    until("it is promoted", || node.ask(&backup, &["promote"]).code == 0, || learner.log());
-    until("it votes", || voter_ids(version, &node).len() == 2, || learner.log());
+    wait_until(
+        "it is promoted",
+        || node.run_subcommand(&backup, &["promote"]).code == 0,
+        || learner.log(),
+    );
+    wait_until("it votes", || voter_ids(version, &node).len() == 2, || learner.log());
 }

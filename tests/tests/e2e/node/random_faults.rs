@@ -16,15 +16,15 @@ use std::time::{Duration, Instant};
 
 use etcdr_node::Client;
 use etcdr_schemas::pb::etcd::RangeRequest;
-use etcdr_tests::backup::Backup;
-use etcdr_tests::certs::{Certs, Pair};
-use etcdr_tests::fleet::until;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::certs::{CertKeyPair, Certs};
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::network::Network;
 use etcdr_tests::node::Node;
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::wording;
-use etcdr_tests::workload::any_client;
+use etcdr_tests::workload::connect_round_robin;
 use etcdr_tests::{clock, rounds, versions};
 use serde_json::json;
 
@@ -99,7 +99,7 @@ async fn run_client(
     let own_counter = &counters[index];
     while !stop.load(Ordering::Relaxed) {
         turn += 1;
-        let Some(client) = any_client(&endpoints, turn).await else {
+        let Some(client) = connect_round_robin(&endpoints, turn).await else {
             // The next member is usually reachable.
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
@@ -171,16 +171,16 @@ impl Fault {
 
 /// A cluster of three nodes on a simulated network, into which faults can be injected.
 struct FaultyCluster {
-    backup: Backup,
+    backup: BackupFixture,
     version: &'static EtcdVersion,
     nodes: Vec<Node>,
     network: Network,
     certs: Certs,
     /// The S3 server that stores the repository.
-    _store: S3,
+    _store: S3Server,
 }
 
-fn install_certificate(pair: &Pair, file: &str) {
+fn install_certificate(pair: &CertKeyPair, file: &str) {
     fs::copy(&pair.cert, format!("{file}.pem")).unwrap();
     fs::copy(&pair.key, format!("{file}.key")).unwrap();
 }
@@ -191,17 +191,17 @@ impl FaultyCluster {
     /// real S3 would.
     #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
     fn start() -> Self {
-        let store = S3::start();
+        let store = S3Server::start();
         let network = Network::default();
         let certs = Certs::new();
-        let address = network.front(STORE_HOST, &store.address);
-        let backup = Backup::at(&store.url(), &store.env(&address));
+        let address = network.add_proxy(STORE_HOST, &store.address);
+        let backup = BackupFixture::with_repository(&store.url(), &store.env(&address));
         let version = versions::newest();
-        let mut nodes = Node::fleet(&backup, version, &["a", "b", "c"]);
+        let mut nodes = Node::new_cluster(&backup, version, &["a", "b", "c"]);
 
         let proxy_address = |node: &Node, flag: &str| {
             let url = node.config["node"]["flags"][flag].as_str().unwrap().to_owned();
-            network.front(&node.name, url.trim_start_matches("http://"))
+            network.add_proxy(&node.name, url.trim_start_matches("http://"))
         };
         let peers: Vec<_> =
             nodes.iter().map(|node| proxy_address(node, "listen-peer-urls")).collect();
@@ -231,12 +231,14 @@ impl FaultyCluster {
             }
 
             node.config["node"]["on_data_loss"] = json!("join");
-            node.write();
+            node.write_config();
             if clock_skew_seconds != 0 {
-                node.environment
-                    .push(clock::ahead(Path::new(&backup.path("")), clock_skew_seconds));
+                node.environment.push(clock::shifted_clock_env(
+                    Path::new(&backup.path("")),
+                    clock_skew_seconds,
+                ));
             }
-            node.start_with(&backup, &["--bootstrap-empty"]);
+            node.start_with_args(&backup, &["--bootstrap-empty"]);
         }
         nodes.iter().for_each(|node| wait_until_serving(version, node));
 
@@ -248,8 +250,8 @@ impl FaultyCluster {
 
     fn partition_node(&self, index: usize) {
         let name = &self.nodes[index].name;
-        self.nodes.iter().for_each(|other| self.network.part(name, &other.name));
-        self.network.part(name, STORE_HOST);
+        self.nodes.iter().for_each(|other| self.network.partition(name, &other.name));
+        self.network.partition(name, STORE_HOST);
     }
 
     /// Waits until every node other than the one at `index` serves requests.
@@ -309,7 +311,7 @@ impl FaultyCluster {
                 fs::remove_dir_all(node.data_dir()).unwrap();
                 node.start(&self.backup);
                 sleep(PARTITION_DURATION);
-                self.nodes[index].is("joining", wording("node.cannot-join"));
+                self.nodes[index].wait_for_phase("joining", wording("node.cannot-join"));
                 self.wait_until_others_serve(index);
                 self.network.heal();
             }
@@ -322,20 +324,20 @@ impl FaultyCluster {
         let node = &mut self.nodes[index];
         let file = backup.path(&format!("{}.peer", node.name));
         node.stop();
-        install_certificate(&self.certs.expired, &file);
+        install_certificate(&self.certs.expired_client, &file);
 
-        let log_offset = node.said().len();
+        let log_offset = node.log().len();
         node.start(backup);
 
         let node = &self.nodes[index];
         let is_reported = || {
-            let log = node.said();
+            let log = node.log();
             log.get(log_offset..)
                 .is_some_and(|new_lines| new_lines.contains(wording("node.certificate-expired")))
         };
-        until("the expired certificate is said", is_reported, || node.said());
+        wait_until("the expired certificate is said", is_reported, || node.log());
 
-        node.is("running", "");
+        node.wait_for_phase("running", "");
         self.wait_until_others_serve(index);
         install_certificate(&self.certs.server, &file);
     }
@@ -360,7 +362,7 @@ fn random_faults_never_lose_an_acknowledged_write() {
 
     let mut random = SeededRng(seed);
     let stop = Arc::new(AtomicBool::new(false));
-    let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.client.clone()).collect();
+    let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.client_url.clone()).collect();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let counters: Arc<[KeyCounter; KEY_COUNT]> = Arc::default();
     let writers: Vec<_> = (0..KEY_COUNT)
@@ -380,7 +382,7 @@ fn random_faults_never_lose_an_acknowledged_write() {
         let is_store_unreachable = random.below(3) == 0;
         let old_id = wait_for_member_id(&cluster.nodes[index]);
         if is_store_unreachable {
-            cluster.nodes.iter().for_each(|node| cluster.network.part(&node.name, STORE_HOST));
+            cluster.nodes.iter().for_each(|node| cluster.network.partition(&node.name, STORE_HOST));
         }
         cluster.inject_fault(index, fault);
 
@@ -395,7 +397,7 @@ fn random_faults_never_lose_an_acknowledged_write() {
             "{step}: {}: {fault:?}, store away: {is_store_unreachable}",
             cluster.nodes[index].name
         );
-        until(&format!("{description}: healed"), has_recovered, || cluster.nodes[index].said());
+        wait_until(&format!("{description}: healed"), has_recovered, || cluster.nodes[index].log());
         cluster.nodes.iter().for_each(|node| wait_until_serving(cluster.version, node));
         cluster.network.heal();
         assert!(writers.iter().all(|writer| !writer.is_finished()), "a client was told a lie");

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
-use etcdr_tests::backup::{Backup, etcdr};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::fleet::until;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
 use etcdr_tests::process::run;
 use etcdr_tests::versions::{self, EtcdVersion};
@@ -26,7 +26,7 @@ fn change_peer_url(node: &mut Node) -> String {
     for flag in ["listen-peer-urls", "initial-advertise-peer-urls"] {
         node.config["node"]["flags"][flag] = json!(url);
     }
-    node.write();
+    node.write_config();
     url
 }
 
@@ -41,7 +41,7 @@ fn peer_urls(version: &EtcdVersion, node: &Node) -> Vec<String> {
 #[ignore = "extended: slow"]
 fn cluster_survives_a_rolling_change_of_addresses() {
     for version in versions::versions() {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let mut nodes = start_three_nodes(&backup, version, "fail");
         nodes.iter().for_each(|node| {
             wait_for_member_id(node);
@@ -53,7 +53,7 @@ fn cluster_survives_a_rolling_change_of_addresses() {
             nodes[index].start(&backup);
             let other = &nodes[(index + 1) % 3];
             let is_updated = || peer_urls(version, other).contains(&url);
-            until("the others know its new address", is_updated, || nodes[index].said());
+            wait_until("the others know its new address", is_updated, || nodes[index].log());
             wait_until_serving(version, &nodes[index]);
         }
 
@@ -69,7 +69,7 @@ fn cluster_survives_a_rolling_change_of_addresses() {
 #[test]
 #[ignore = "extended: slow"]
 fn members_report_when_all_addresses_changed_at_once() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let mut nodes = start_three_nodes(&backup, version, "fail");
     let mut old_urls = Vec::new();
@@ -83,7 +83,7 @@ fn members_report_when_all_addresses_changed_at_once() {
 
     for (node, old_url) in nodes.iter_mut().zip(&old_urls) {
         node.start(&backup);
-        node.is("running", &wording_with("node.address-changed", &[&old_url]));
+        node.wait_for_phase("running", &wording_with("node.address-changed", &[&old_url]));
         assert!(node.status()["next"].as_str().unwrap().contains(wording("node.restore-address")));
     }
 
@@ -92,13 +92,13 @@ fn members_report_when_all_addresses_changed_at_once() {
         node.stop();
         let flag = &mut node.config["node"]["flags"]["listen-peer-urls"];
         *flag = json!(format!("{},{old_url}", flag.as_str().unwrap()));
-        node.write();
+        node.write_config();
         node.start(&backup);
     }
 
     let is_updated = || old_urls.iter().all(|url| !peer_urls(version, &nodes[0]).contains(url));
     nodes.iter().for_each(|node| wait_until_serving(version, node));
-    until("all know the new addresses", is_updated, || nodes[0].said());
+    wait_until("all know the new addresses", is_updated, || nodes[0].log());
     nodes.iter_mut().for_each(Node::stop);
 }
 
@@ -106,14 +106,14 @@ fn members_report_when_all_addresses_changed_at_once() {
 #[ignore = "extended: slow"]
 fn rejoining_member_is_promoted_when_authentication_is_enabled() {
     for version in versions::versions() {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         fs::write(backup.path("password"), "secret\n").unwrap();
-        let mut nodes = Node::fleet(&backup, version, &["a", "b", "c"]);
+        let mut nodes = Node::new_cluster(&backup, version, &["a", "b", "c"]);
         for node in &mut nodes {
             node.config["etcd"]["user"] = json!("root");
             node.config["etcd"]["password_file"] = json!(backup.path("password"));
             node.config["node"]["on_data_loss"] = json!("join");
-            node.write();
+            node.write_config();
             node.start(&backup);
         }
         nodes.iter().for_each(|node| wait_until_serving(version, node));
@@ -141,8 +141,8 @@ fn rejoining_member_is_promoted_when_authentication_is_enabled() {
             let ids: Vec<_> = voters.filter_map(|member| member["ID"].as_u64()).collect();
             ids.len() == 3 && !ids.contains(&old_id)
         };
-        until("there are three voters again", is_replaced, || nodes[2].said());
-        nodes[2].is("running", wording("node.healthy"));
+        wait_until("there are three voters again", is_replaced, || nodes[2].log());
+        nodes[2].wait_for_phase("running", wording("node.healthy"));
         nodes.iter_mut().for_each(Node::stop);
     }
 }
@@ -150,16 +150,16 @@ fn rejoining_member_is_promoted_when_authentication_is_enabled() {
 /// The supervisor keeps retrying, so that no operator has to run `node retry`.
 #[test]
 fn etcd_starts_automatically_once_its_port_is_free() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
-    let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
-    let address = node.client.trim_start_matches("http://").to_owned();
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
+    let address = node.client_url.trim_start_matches("http://").to_owned();
     let occupied_port = TcpListener::bind(&address).unwrap();
     node.config["node"]["restarts"] = json!(1);
-    node.write();
+    node.write_config();
 
     node.start(&backup);
-    node.is("waiting", &wording_with("node.crash-loop-port-in-use", &[&2, &address]));
+    node.wait_for_phase("waiting", &wording_with("node.crash-loop-port-in-use", &[&2, &address]));
 
     drop(occupied_port);
     wait_until_serving(version, &node);
@@ -172,23 +172,23 @@ fn etcd_starts_automatically_once_its_port_is_free() {
 #[ignore = "extended: slow"]
 fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
     for on_death in ["run_on", "stop"] {
-        let backup = Backup::new();
+        let backup = BackupFixture::new();
         let version = versions::newest();
-        let mut node = Node::fleet(&backup, version, &["a"]).remove(0);
+        let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
         node.config["node"]["on_supervisor_death"] = json!(on_death);
-        node.write();
+        node.write_config();
 
         let installed = backup.path("etcdr-installed");
         let staged = backup.path("etcdr-unpacked");
         let releases = ["etcdr-1", "etcdr-2"].map(|name| backup.path(name));
         for release in &releases {
-            fs::copy(etcdr(), release).unwrap();
+            fs::copy(etcdr_binary(), release).unwrap();
         }
         fs::hard_link(&releases[0], &installed).unwrap();
 
         let script = format!("shift; exec {installed} \"$@\"");
-        node.start_by(&backup, &["/bin/sh", "-c", &script, "sh"]);
-        node.is("running", "");
+        node.start_wrapped(&backup, &["/bin/sh", "-c", &script, "sh"]);
+        node.wait_for_phase("running", "");
         wait_until_serving(version, &node);
         wait_for_member_id(&node);
 
@@ -196,7 +196,7 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
         let supervisor_pid = node.process().id();
         let running_binary =
             || fs::read_link(format!("/proc/{supervisor_pid}/exe")).unwrap().display().to_string();
-        let start_count = |node: &Node| node.said().matches("config=").count();
+        let start_count = |node: &Node| node.log().matches("config=").count();
         for round in 1..=2 {
             // Replaces the binary with a rename, as a package manager does.
             fs::hard_link(&releases[round % 2], &staged).unwrap();
@@ -206,13 +206,13 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
             let before = start_count(&node);
             node.process().signal("HUP");
             let is_reloaded = || start_count(&node) > before && running_binary() == installed;
-            until("the new program runs", is_reloaded, || node.said());
-            node.is("running", "");
+            wait_until("the new program runs", is_reloaded, || node.log());
+            node.wait_for_phase("running", "");
             assert_eq!(
                 node.etcd_pid(),
                 Some(etcd_pid),
                 "{on_death}, round {round}: {}",
-                node.said()
+                node.log()
             );
             wait_until_serving(version, &node);
         }
@@ -220,13 +220,13 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
         // A reload with an invalid configuration is rejected.
         let valid_config = node.config.clone();
         node.config["agent"]["no_such_key"] = json!(1);
-        node.write();
+        node.write_config();
         node.process().signal("HUP");
-        let is_rejected = || node.said().contains(wording("node.reload-rejected"));
-        until("the reload is refused", is_rejected, || node.said());
+        let is_rejected = || node.log().contains(wording("node.reload-rejected"));
+        wait_until("the reload is refused", is_rejected, || node.log());
         node.config = valid_config;
-        node.write();
-        assert!(node.process().alive() && node.etcd_pid() == Some(etcd_pid));
+        node.write_config();
+        assert!(node.process().is_running() && node.etcd_pid() == Some(etcd_pid));
 
         node.stop();
         assert!(!Path::new(&format!("/proc/{etcd_pid}")).exists(), "etcd ends with its node");
@@ -237,25 +237,25 @@ fn reload_switches_to_the_new_binary_and_keeps_etcd_running() {
 #[test]
 #[ignore = "extended: slow"]
 fn stop_during_supervisor_startup_also_stops_etcd() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let version = versions::newest();
     let mut node = start_single_node(&backup, version);
     for delay in [0, 1, 5, 20, 60, 150, 400] {
         let etcd_pid = node.etcd_pid().unwrap();
         node.kill();
         node.start(&backup);
-        node.hears();
+        node.wait_for_signal_handler();
         sleep(Duration::from_millis(delay));
         node.stop();
 
         let has_exited = !Path::new(&format!("/proc/{etcd_pid}/exe")).exists();
-        assert!(has_exited, "after {delay} ms, etcd runs on: {}", node.said());
+        assert!(has_exited, "after {delay} ms, etcd runs on: {}", node.log());
         let remaining_processes =
             run(Path::new("/usr/bin/pgrep"), &["-f", &node.data_dir().display().to_string()]);
         assert_eq!(remaining_processes.stdout_text(), "", "after {delay} ms");
 
         node.start(&backup);
-        node.is("running", "");
+        node.wait_for_phase("running", "");
         wait_until_serving(version, &node);
     }
     node.stop();

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::skip;
 use serde_json::Value;
 
@@ -66,7 +66,7 @@ fn missing_kubernetes_is_a_failure_only_where_it_is_required() {
         for (required, exit_code) in [("", 0), ("1", 1)] {
             let mut process = command(&link);
             process.env("PATH", &bin).env("ETCDR_TEST_REQUIRE_KUBE", required);
-            finish(&mut process, &[]).ends_with(exit_code);
+            run_to_exit(&mut process, &[]).assert_code(exit_code);
         }
     }
 }
@@ -113,12 +113,13 @@ fn each_missing_prerequisite_stops_a_release() {
             echo 'version = \"1.2.3\"' >Cargo.toml; echo '## 1.2.3' >CHANGELOG.md
             minisign -G -W -p RELEASE.pub -s release.key; {defect}"
         );
-        finish(command("sh").args(["-ec", &setup_script]).current_dir(&repository), &[]).ok();
+        run_to_exit(command("sh").args(["-ec", &setup_script]).current_dir(&repository), &[])
+            .assert_ok();
 
         let key = fs::read_to_string(repository.path().join("release.key")).unwrap();
         let mut check = command(script_path("check-release"));
         check.arg(tag).current_dir(&repository).env("PATH", &bin).env("MINISIGN_KEY", key);
-        let output = finish(&mut check, &[]);
+        let output = run_to_exit(&mut check, &[]);
         assert_eq!(output.code, i32::from(expected_error.is_some()), "{defect}: {output:?}");
         assert!(output.stderr.contains(expected_error.unwrap_or_default()), "{defect}: {output:?}");
     }

@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::{Backup, assert_valid, etcdr};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema, etcdr_binary};
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::fleet::until;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::network::{Bridge, Namespace};
-use etcdr_tests::process::{Running, Said, command, finish, run, wrapped};
+use etcdr_tests::process::{
+    BackgroundProcess, CommandOutput, command, run, run_to_exit, wrap_command,
+};
 use etcdr_tests::versions::newest;
 use serde_json::{Value, json};
 
@@ -41,7 +43,7 @@ impl Kubelet {
             move || {
                 let mut kubelet = command(root.join("bin/kubelet"));
                 kubelet.arg("3600");
-                Running::start(
+                BackgroundProcess::start(
                     &mut wrap_in_namespace(namespace, kubelet),
                     &root.join("kubelet.log"),
                 )
@@ -51,20 +53,20 @@ impl Kubelet {
 
         let thread = thread::spawn(move || {
             let mut pod = None;
-            let mut etcd = None::<(Running, Instant)>;
+            let mut etcd = None::<(BackgroundProcess, Instant)>;
             while !is_stopped.load(Ordering::Relaxed) {
-                if !process.alive() {
+                if !process.is_running() {
                     (process, pod) = (start_process(), None);
                 }
                 pod = fs::read_to_string(root.join("kubernetes/manifests/etcd.yaml")).ok().or(pod);
 
                 let is_due = etcd.as_mut().is_none_or(|(etcd, started)| {
-                    !etcd.alive() && started.elapsed() > CRASH_BACKOFF
+                    !etcd.is_running() && started.elapsed() > CRASH_BACKOFF
                 });
                 if let Some(pod) = pod.as_deref().filter(|_| is_due) {
                     let mut command = wrap_in_namespace(namespace, etcd_command(&root, pod));
                     etcd = Some((
-                        Running::start(&mut command, &root.join("etcd.log")),
+                        BackgroundProcess::start(&mut command, &root.join("etcd.log")),
                         Instant::now(),
                     ));
                 }
@@ -101,7 +103,7 @@ fn wrap_in_namespace(namespace: Option<Namespace>, command: Command) -> Command 
 
 /// A control plane host with its own directory, static pod manifest and etcd member.
 pub(super) struct Host {
-    pub(super) backup: Backup,
+    pub(super) backup: BackupFixture,
     pub(super) name: String,
     /// The client URL of the host's etcd member.
     pub(super) endpoint: String,
@@ -130,17 +132,17 @@ impl Host {
 
     /// Creates a host without a static pod manifest. Its `systemctl` is a stub that always fails,
     /// so that the real one is never called.
-    pub(super) fn without_manifest(mut backup: Backup, name: &str, endpoint: &str) -> Self {
+    pub(super) fn without_manifest(mut backup: BackupFixture, name: &str, endpoint: &str) -> Self {
         let bin = backup.dir().join("bin");
         fs::create_dir_all(backup.path("kubernetes/manifests")).unwrap();
         fs::create_dir(&bin).unwrap();
-        let programs = [("etcdr", etcdr()), ("kubelet", "/bin/sleep".as_ref())];
+        let programs = [("etcdr", etcdr_binary()), ("kubelet", "/bin/sleep".as_ref())];
         for (name, target) in programs.into_iter().chain([("systemctl", "/bin/false".as_ref())]) {
             symlink(target, bin.join(name)).unwrap();
         }
 
-        backup.set("PATH", &format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
-        backup.set("ETCDCTL_ENDPOINTS", endpoint);
+        backup.set_env("PATH", &format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+        backup.set_env("ETCDCTL_ENDPOINTS", endpoint);
         Self {
             backup,
             name: name.into(),
@@ -161,10 +163,11 @@ impl Host {
 
         let mut hosts: Vec<Self> = Vec::new();
         for (n, &(namespace, address)) in addresses.iter().enumerate() {
-            let mut backup = if n == 0 { Backup::new() } else { Backup::without_repository() };
+            let mut backup =
+                if n == 0 { BackupFixture::new() } else { BackupFixture::without_repository() };
             if let Some(first) = hosts.first() {
-                backup.set("ETCDR_REPOSITORY", &first.backup.repository);
-                backup.set("ETCDR_IDENTITY", &first.backup.path("keys/identity.txt"));
+                backup.set_env("ETCDR_REPOSITORY", &first.backup.repository);
+                backup.set_env("ETCDR_IDENTITY", &first.backup.path("keys/identity.txt"));
             }
             let endpoint = format!("http://{address}:{client_port}");
             let mut host = Self::without_manifest(backup, &format!("cp{n}"), &endpoint);
@@ -216,34 +219,36 @@ impl Host {
         fs::read_to_string(self.backup.path("etcd.log")).unwrap_or_default()
     }
 
-    pub(super) fn ctl_with_input(&self, args: &[&str], input: &[u8]) -> Said {
+    pub(super) fn ctl_with_input(&self, args: &[&str], input: &[u8]) -> CommandOutput {
         let endpoint = format!("--endpoints={}", self.endpoint);
         let mut etcdctl = wrap_in_namespace(self.namespace, command(newest().tool("etcdctl")));
-        finish(etcdctl.arg(endpoint).args(args), input)
+        run_to_exit(etcdctl.arg(endpoint).args(args), input)
     }
 
-    pub(super) fn ctl(&self, args: &[&str]) -> Said {
+    pub(super) fn ctl(&self, args: &[&str]) -> CommandOutput {
         self.ctl_with_input(args, &[])
     }
 
     /// Sets the key that [`Host::value`] reads.
     pub(super) fn put(&self, value: &str) {
-        self.ctl(&["put", "a", value]).ok();
+        self.ctl(&["put", "a", value]).assert_ok();
     }
 
     pub(super) fn value(&self) -> String {
-        self.ctl(&["get", "a", "--print-value-only"]).ok().stdout_text().trim().to_owned()
+        self.ctl(&["get", "a", "--print-value-only"]).assert_ok().stdout_text().trim().to_owned()
     }
 
     pub(super) fn revision(&self) -> i64 {
-        self.ctl(&["get", "a", "-w", "json"]).ok().json()["header"]["revision"].as_i64().unwrap()
+        self.ctl(&["get", "a", "-w", "json"]).assert_ok().json()["header"]["revision"]
+            .as_i64()
+            .unwrap()
     }
 
     /// Waits until etcd has flushed its last write to the database.
     pub(super) fn wait_for_flush(&self) {
         let revision = self.revision();
         let stored_revision = || etcdr_operations::recover::revision_of(&self.database());
-        until(
+        wait_until(
             "etcd flushes",
             || stored_revision().is_some_and(|stored| stored.0 >= revision),
             || self.log(),
@@ -263,7 +268,8 @@ impl Host {
 
         let mut bash = command("bash");
         bash.args(["-c", &format!("exec 3<>/dev/tcp/{address}; cat >&3; cat <&3")]);
-        let reply = finish(&mut wrap_in_namespace(self.namespace, bash), request.as_bytes()).ok();
+        let reply = run_to_exit(&mut wrap_in_namespace(self.namespace, bash), request.as_bytes())
+            .assert_ok();
         assert!(reply.stdout_text().contains("CORRUPT"), "{reply:?}");
     }
 
@@ -276,7 +282,11 @@ impl Host {
     }
 
     pub(super) fn save(&self) -> String {
-        finish(&mut self.etcdr(&["snapshot", "save"]), &[]).ok().stdout_text().trim().to_owned()
+        run_to_exit(&mut self.etcdr(&["snapshot", "save"]), &[])
+            .assert_ok()
+            .stdout_text()
+            .trim()
+            .to_owned()
     }
 
     /// Builds an `etcdr recover` command that uses this host's manifest directory.
@@ -286,15 +296,15 @@ impl Host {
     }
 
     /// Runs `etcdr recover` to completion.
-    pub(super) fn run(&self, args: &[&str]) -> Said {
-        finish(&mut self.recover(args), &[])
+    pub(super) fn run(&self, args: &[&str]) -> CommandOutput {
+        run_to_exit(&mut self.recover(args), &[])
     }
 
     /// Runs `recover`, checks its exit code, and returns its report.
     #[track_caller]
     pub(super) fn report(&self, args: &[&str], code: i32) -> Value {
-        let report = self.run(&[args, &["--output", "json"]].concat()).ends_with(code).json();
-        assert_valid(&report);
+        let report = self.run(&[args, &["--output", "json"]].concat()).assert_code(code).json();
+        assert_matches_schema(&report);
         report
     }
 
@@ -305,7 +315,7 @@ impl Host {
             report = self.run(&["--output", "json"]).json();
             report["situation"] == situation
         };
-        until(situation, is_diagnosed, || self.run(&[]).stdout_text());
+        wait_until(situation, is_diagnosed, || self.run(&[]).stdout_text());
         report
     }
 
@@ -320,13 +330,14 @@ impl Host {
 
         // Real hosts all use the same paths, but each test host has its own directory.
         let script = commands[0].replace(&reporter.backup.path(""), &self.backup.path(""));
-        let shell = wrapped(&self.backup.command(&[]), &["sh", "-c", &format!("exec {script}")]);
+        let shell =
+            wrap_command(&self.backup.command(&[]), &["sh", "-c", &format!("exec {script}")]);
         wrap_in_namespace(self.namespace, shell)
     }
 
     /// Runs the single command that this host's own report suggests.
-    pub(super) fn run_suggested_command(&self, report: &Value) -> Said {
-        finish(&mut self.suggested_command(report, self), &[])
+    pub(super) fn run_suggested_command(&self, report: &Value) -> CommandOutput {
+        run_to_exit(&mut self.suggested_command(report, self), &[])
     }
 
     /// Runs `etcdr recover`, and kills it as soon as it reports `step`.
@@ -340,7 +351,7 @@ impl Host {
     }
 
     pub(super) fn wait_for_etcd(&self) {
-        until("etcd serves", || self.ctl(&["get", "a"]).code == 0, || self.log());
+        wait_until("etcd serves", || self.ctl(&["get", "a"]).code == 0, || self.log());
     }
 
     /// Moves the data directory away and kills etcd. The kubelet then restarts etcd, which
@@ -354,11 +365,11 @@ impl Host {
             let command = fs::read(process.path().join("cmdline")).unwrap_or_default();
             if command.split(|byte| *byte == 0).any(|word| word == flag.as_bytes()) {
                 let id = process.file_name().into_string().unwrap();
-                run(Path::new("kill"), &["-9", &id]).ok();
+                run(Path::new("kill"), &["-9", &id]).assert_ok();
             }
         }
         let is_empty = || self.ctl(&["get", "a"]).code == 0 && self.value().is_empty();
-        until("etcd is empty", is_empty, || self.log());
+        wait_until("etcd is empty", is_empty, || self.log());
     }
 
     /// Zeroes the database pages that contain `marker`. The database can still be opened.

@@ -2,22 +2,24 @@
 
 use std::fs;
 
-use etcdr_tests::namespaces::isolated;
+use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::wording::{wording, wording_with};
 
 use super::host::Host;
-use crate::undelete::SEALED;
+use crate::undelete::ENCRYPTED_OBJECT;
 
 #[test]
 fn failed_preflight_is_reported_and_changes_nothing() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.put("one");
-        host.run(&["--undo", "--yes"]).ends_with(21).saying(wording("recover.nothing-to-undo"));
-        host.run(&["--to", "latest~7", "--restore", "--yes"]).ends_with(21);
+        host.run(&["--undo", "--yes"])
+            .assert_code(21)
+            .assert_stderr(wording("recover.nothing-to-undo"));
+        host.run(&["--to", "latest~7", "--restore", "--yes"]).assert_code(21);
         host.run(&["--join", &host.endpoint, "--wait", "--yes"])
-            .ends_with(1)
-            .saying(wording("recover.join-self"));
+            .assert_code(1)
+            .assert_stderr(wording("recover.join-self"));
 
         host.save();
         let manifests = host.manifest().with_file_name("");
@@ -34,7 +36,7 @@ fn failed_preflight_is_reported_and_changes_nothing() {
         for (name, text, reason) in cases {
             fs::write(manifests.join(name), text).unwrap();
             for mode in ["--dry-run", "--yes"] {
-                host.run(&["--restore", mode]).ends_with(21).saying(reason);
+                host.run(&["--restore", mode]).assert_code(21).assert_stderr(reason);
             }
             fs::remove_file(manifests.join(name)).expect("the manifest is in place");
         }
@@ -46,10 +48,10 @@ fn failed_preflight_is_reported_and_changes_nothing() {
 
 #[test]
 fn printed_commands_keep_the_flags_of_the_request() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.save();
-        let text = host.run(&["--restore", "--cluster", "default"]).ok().stdout_text();
+        let text = host.run(&["--restore", "--cluster", "default"]).assert_ok().stdout_text();
         let manifests = host.backup.path("kubernetes/manifests");
         let suggested_flags = format!("--restore --yes --cluster default --manifests {manifests}");
         assert!(text.contains(&suggested_flags), "{text}");
@@ -58,12 +60,12 @@ fn printed_commands_keep_the_flags_of_the_request() {
 
 #[test]
 fn dry_run_checks_encryption_keys_by_their_secret_values() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         let secret = "/registry/secrets/default/db";
         // An old version of the Secret, encrypted with a retired key, is ignored.
-        host.ctl(&["put", secret, "k8s:enc:aescbc:v1:retired:xxxxxxxxxxxxxxxx"]).ok();
-        host.ctl_with_input(&["put", secret], SEALED).ok();
+        host.ctl(&["put", secret, "k8s:enc:aescbc:v1:retired:xxxxxxxxxxxxxxxx"]).assert_ok();
+        host.ctl_with_input(&["put", secret], ENCRYPTED_OBJECT).assert_ok();
         host.save();
 
         let config = host.backup.path("encryption.yaml");
@@ -104,7 +106,7 @@ fn dry_run_checks_encryption_keys_by_their_secret_values() {
         // While the preflight fails, no command is suggested.
         let preview = host.report(&["--restore"], 3);
         assert_eq!(preview["instructions"], serde_json::json!([]));
-        host.run(&["--restore", "--yes"]).ends_with(12).saying("aescbc:v1 old");
+        host.run(&["--restore", "--yes"]).assert_code(12).assert_stderr("aescbc:v1 old");
         assert!(host.manifest().exists());
     });
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use etcdr_tests::namespaces::isolated;
+use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::wording::wording;
 
 use super::host::Host;
@@ -18,7 +18,7 @@ fn lose_database(host: &mut Host) {
 
 #[test]
 fn zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
-    isolated(|| {
+    run_isolated(|| {
         let mut host = Host::new();
         host.put("one");
         let id = host.save();
@@ -32,16 +32,16 @@ fn zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
             wording("recover.step-stopped"),
             &["--from", &host.backup.path("etcd"), "--yes"],
         );
-        host.run_suggested_command(&preview).ok();
+        host.run_suggested_command(&preview).assert_ok();
         assert_eq!(host.value(), "two");
     });
 }
 
 #[test]
 fn without_a_repository_the_wal_alone_is_only_used_on_request() {
-    isolated(|| {
+    run_isolated(|| {
         let mut host = Host::new();
-        host.backup.unset("ETCDR_REPOSITORY");
+        host.backup.unset_env("ETCDR_REPOSITORY");
         host.put("one");
         lose_database(&mut host);
 
@@ -57,7 +57,7 @@ fn without_a_repository_the_wal_alone_is_only_used_on_request() {
 
 #[test]
 fn writes_that_only_reached_the_wal_are_restored() {
-    isolated(|| {
+    run_isolated(|| {
         let mut host = Host::with_flags("    - --backend-batch-interval=1h\n");
         host.put("one");
         host.save();
@@ -65,9 +65,9 @@ fn writes_that_only_reached_the_wal_are_restored() {
         host.power_off();
         assert_eq!(etcdr_operations::recover::revision_of(&host.database()).unwrap().0, 2);
 
-        host.run(&["--stop", "--yes"]).ok();
+        host.run(&["--stop", "--yes"]).assert_ok();
         host.power_on();
-        host.run(&["--yes"]).ok();
+        host.run(&["--yes"]).assert_ok();
         assert_eq!(host.value(), "two");
     });
 }

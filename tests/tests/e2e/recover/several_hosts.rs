@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use etcdr_tests::fleet::until;
-use etcdr_tests::namespaces::isolated;
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::network::Bridge;
-use etcdr_tests::process::{Running, finish};
+use etcdr_tests::process::{BackgroundProcess, run_to_exit};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ use super::host::Host;
 /// Runs a test on three hosts. The test also receives the ID of a snapshot in which the key has the
 /// value "one".
 fn on_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
-    isolated(|| {
+    run_isolated(|| {
         let log = tempfile::NamedTempFile::new().unwrap();
         let Some(network) = Bridge::new(3, log.path()) else { return };
         let mut hosts = Host::start_on_bridge(&network);
@@ -30,11 +30,11 @@ fn run_suggested_commands_on_all(hosts: &[Host], report: &Value) {
         .iter()
         .map(|host| {
             let log = host.backup.dir().join("join.log");
-            Running::start(&mut host.suggested_command(report, &hosts[0]), &log)
+            BackgroundProcess::start(&mut host.suggested_command(report, &hosts[0]), &log)
         })
         .collect();
     for join in &joins {
-        until(
+        wait_until(
             "the host stops",
             || join.log().contains(wording("recover.step-stopped")),
             || join.log(),
@@ -50,11 +50,11 @@ fn run_suggested_commands_on_all(hosts: &[Host], report: &Value) {
 
 /// Asserts that all hosts are voting members of one cluster and have the same data.
 fn assert_one_cluster(hosts: &[Host], value: &str) {
-    let members = hosts[0].ctl(&["member", "list"]).ok().stdout_text();
+    let members = hosts[0].ctl(&["member", "list"]).assert_ok().stdout_text();
     let voters = members.lines().filter(|line| line.contains("started") && line.ends_with("false"));
     assert_eq!(voters.count(), 3, "{members}");
 
-    hosts[2].ctl(&["put", "b", value]).ok();
+    hosts[2].ctl(&["put", "b", value]).assert_ok();
     assert!(hosts.iter().all(|host| host.value() == value));
     let state = |host: &Host| {
         let hash = host.ctl(&["endpoint", "hashkv", "-w", "json"]).json()[0]["HashKV"].take();
@@ -72,13 +72,13 @@ fn rollback_and_undo_each_take_one_command_per_host() {
         let preview = hosts[0].report(&["--to", id, "--restore"], 0);
         hosts[0]
             .run_suggested_command(&preview)
-            .ends_with(21)
-            .saying(&wording_with("recover.still-running", &[&"cp1, cp2"]));
+            .assert_code(21)
+            .assert_stderr(&wording_with("recover.still-running", &[&"cp1, cp2"]));
 
         run_suggested_commands_on_all(hosts, &preview);
         assert_one_cluster(hosts, "one");
         // Repeating a completed join does not stop the member.
-        finish(&mut hosts[1].suggested_command(&preview, &hosts[0]), &[]).ok();
+        run_to_exit(&mut hosts[1].suggested_command(&preview, &hosts[0]), &[]).assert_ok();
         assert_eq!(hosts[1].value(), "one");
 
         run_suggested_commands_on_all(hosts, &hosts[0].report(&["--undo"], 0));
@@ -98,13 +98,13 @@ fn survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
 
         hosts[0]
             .run(&["--yes"])
-            .ends_with(21)
-            .saying(&wording_with("recover.stop-unconfirmed", &[&"cp1, cp2"]));
+            .assert_code(21)
+            .assert_stderr(&wording_with("recover.stop-unconfirmed", &[&"cp1, cp2"]));
         let preview = hosts[0].wait_for_diagnosis("quorum_lost");
         hosts[0]
             .run_suggested_command(&preview)
-            .ends_with(3)
-            .saying(&wording_with("recover.fence-host", &[&"cp2"]));
+            .assert_code(3)
+            .assert_stderr(&wording_with("recover.fence-host", &[&"cp2"]));
         assert_eq!(hosts[0].value(), "two");
 
         // The other two hosts return, regain quorum in the old cluster, and accept a write.
@@ -116,15 +116,16 @@ fn survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
         hosts[1].put("stale");
         let save = ["snapshot", "save", "--warnings-ok"];
         for index in [1, 0, 1] {
-            finish(&mut hosts[index].etcdr(&save), &[]).ok();
+            run_to_exit(&mut hosts[index].etcdr(&save), &[]).assert_ok();
         }
         let url = hosts[0].endpoint.clone();
-        hosts[1].run(&["--join", &url, "--yes"]).ends_with(21).saying("--rollback");
+        hosts[1].run(&["--join", &url, "--yes"]).assert_code(21).assert_stderr("--rollback");
         assert_eq!(hosts[1].value(), "stale");
 
         let from_restored_side = hosts[0].wait_for_diagnosis("stale_peers");
-        hosts[1].run_suggested_command(&hosts[1].wait_for_diagnosis("replaced")).ok();
-        finish(&mut hosts[2].suggested_command(&from_restored_side, &hosts[0]), &[]).ok();
+        hosts[1].run_suggested_command(&hosts[1].wait_for_diagnosis("replaced")).assert_ok();
+        run_to_exit(&mut hosts[2].suggested_command(&from_restored_side, &hosts[0]), &[])
+            .assert_ok();
         assert_one_cluster(hosts, "two");
 
         // Both clusters have saved under the same cluster name, which must not block the next
@@ -149,14 +150,14 @@ fn lost_member_rejoins_after_the_command_is_killed_at_any_step() {
         assert_eq!(hosts[2].wait_for_diagnosis("member_lost")["situation"], "member_lost");
         hosts[2]
             .run(&["--join", "http://127.0.0.1:1", "--yes"])
-            .ends_with(1)
-            .saying(wording("recover.cannot-join"));
+            .assert_code(1)
+            .assert_stderr(wording("recover.cannot-join"));
 
         for step in [wording("recover.step-stopped"), wording("recover.step-found-cluster")] {
             hosts[2].kill_after_step(step, &args);
             assert_eq!(hosts[1].value(), "one");
         }
-        hosts[2].run(&args).ok();
+        hosts[2].run(&args).assert_ok();
         assert_one_cluster(hosts, "one");
     });
 }
@@ -171,32 +172,36 @@ fn restore_is_blocked_by_an_old_stop_declaration_or_a_reconnected_host() {
         hosts[2].power_off();
         let args = ["--restore", "--give-up", "cp2", "--yes"];
 
-        let key = hosts[0].backup.objects().into_iter().find(|key| key.contains("/lost/")).unwrap();
-        let file = hosts[0].backup.object(&key);
+        let key =
+            hosts[0].backup.object_keys().into_iter().find(|key| key.contains("/lost/")).unwrap();
+        let file = hosts[0].backup.object_path(&key);
         let mut declaration: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         declaration["declared_at"] = "2020-01-01T00:00:00Z".into();
         fs::write(&file, declaration.to_string()).unwrap();
         hosts[0]
             .run(&args)
-            .ends_with(21)
-            .saying(&wording_with("recover.stop-unconfirmed", &[&"cp1"]));
-        hosts[1].run(&["--stop", "--yes"]).ok();
+            .assert_code(21)
+            .assert_stderr(&wording_with("recover.stop-unconfirmed", &[&"cp1"]));
+        hosts[1].run(&["--stop", "--yes"]).assert_ok();
 
         hosts[0].kill_after_step(wording("recover.step-stopped"), &args);
         hosts[2].reconnect();
         hosts[2].power_on();
         let state = || hosts[0].run(&["--output", "json"]).json()["members"][2]["state"].take();
-        until("cp2 is back", || state() == "not_ready", || state().to_string());
-        hosts[0].run(&args).ends_with(21).saying(&wording_with("recover.still-running", &[&"cp2"]));
-        hosts[2].run(&["--stop", "--yes"]).ok();
+        wait_until("cp2 is back", || state() == "not_ready", || state().to_string());
+        hosts[0]
+            .run(&args)
+            .assert_code(21)
+            .assert_stderr(&wording_with("recover.still-running", &[&"cp2"]));
+        hosts[2].run(&["--stop", "--yes"]).assert_ok();
 
         let restored = hosts[0].report(&["--yes"], 3);
         hosts[1]
             .run(&["--undo", "--yes"])
-            .ends_with(21)
-            .saying(wording("recover.undo-after-restore"));
+            .assert_code(21)
+            .assert_stderr(wording("recover.undo-after-restore"));
         for host in &hosts[1..] {
-            finish(&mut host.suggested_command(&restored, &hosts[0]), &[]).ok();
+            run_to_exit(&mut host.suggested_command(&restored, &hosts[0]), &[]).assert_ok();
         }
         assert_one_cluster(hosts, "one");
     });
@@ -208,7 +213,7 @@ fn restore_is_blocked_by_an_old_stop_declaration_or_a_reconnected_host() {
 fn without_a_repository_a_zeroed_member_finds_its_peers_in_the_wal_and_rejoins() {
     on_three_hosts(|hosts, _| {
         let host = &mut hosts[0];
-        host.backup.unset("ETCDR_REPOSITORY");
+        host.backup.unset_env("ETCDR_REPOSITORY");
         host.kubelet = None;
         fs::write(host.database(), [0; 32768]).unwrap();
 
@@ -218,7 +223,7 @@ fn without_a_repository_a_zeroed_member_finds_its_peers_in_the_wal_and_rejoins()
         fs::write(host.manifest(), format!("{start}\n{rest}")).unwrap();
         host.power_on();
 
-        host.run_suggested_command(&host.wait_for_diagnosis("member_lost")).ends_with(3);
+        host.run_suggested_command(&host.wait_for_diagnosis("member_lost")).assert_code(3);
         assert_one_cluster(hosts, "one");
     });
 }
@@ -231,7 +236,7 @@ fn member_with_a_corrupt_alarm_is_replaced_and_writes_resume() {
         assert_ne!(hosts[0].ctl(&["put", "b", "x"]).code, 0);
 
         let report = hosts[0].wait_for_diagnosis("corrupt_alarm");
-        let joined = finish(&mut hosts[2].suggested_command(&report, &hosts[0]), &[]);
+        let joined = run_to_exit(&mut hosts[2].suggested_command(&report, &hosts[0]), &[]);
         assert!(matches!(joined.code, 0 | 3), "{joined:?}");
         assert_one_cluster(hosts, "one");
     });
@@ -242,10 +247,10 @@ fn member_with_a_corrupt_alarm_is_replaced_and_writes_resume() {
 fn partitioned_host_does_not_restore_while_the_change_archive_advances() {
     on_three_hosts(|hosts, _| {
         let log = hosts[1].backup.dir().join("archive.log");
-        let archive = Running::start(&mut hosts[1].etcdr(&["stream", "run"]), &log);
-        let has_segment = || hosts[0].backup.objects().iter().any(|key| key.contains(".seg"));
+        let archive = BackgroundProcess::start(&mut hosts[1].etcdr(&["stream", "run"]), &log);
+        let has_segment = || hosts[0].backup.object_keys().iter().any(|key| key.contains(".seg"));
         let write_is_archived = || hosts[1].ctl(&["put", "b", "x"]).code == 0 && has_segment();
-        until("changes are archived", write_is_archived, || archive.log());
+        wait_until("changes are archived", write_is_archived, || archive.log());
         hosts[0].disconnect();
 
         let args = ["--others-stopped", "--yes", "--output", "json"];
@@ -257,6 +262,6 @@ fn partitioned_host_does_not_restore_while_the_change_archive_advances() {
             }
             recover.join().unwrap()
         });
-        assert_eq!(refused.ends_with(3).json()["situation"], "archive_advancing");
+        assert_eq!(refused.assert_code(3).json()["situation"], "archive_advancing");
     });
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
-use etcdr_tests::namespaces::isolated;
-use etcdr_tests::process::{finish, run};
+use etcdr_tests::namespaces::run_isolated;
+use etcdr_tests::process::{run, run_to_exit};
 use etcdr_tests::wording::{wording, wording_with};
 
 use super::host::Host;
@@ -16,7 +16,7 @@ use crate::compatibility::{self, WITH_HOST_FILES};
 #[test]
 #[ignore = "extended: slow"]
 fn host_that_lost_its_data_recovers_after_the_command_is_killed_at_any_time() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.put("one");
         host.put("two");
@@ -35,7 +35,7 @@ fn host_that_lost_its_data_recovers_after_the_command_is_killed_at_any_time() {
         }
         // One of the killed runs may already have completed the recovery.
         if host.ctl(&["get", "a"]).code != 0 || host.value() != "two" {
-            host.run(&["--yes"]).ok();
+            host.run(&["--yes"]).assert_ok();
         }
         assert_eq!(host.value(), "two");
 
@@ -48,15 +48,15 @@ fn host_that_lost_its_data_recovers_after_the_command_is_killed_at_any_time() {
 
 #[test]
 fn rollback_and_undo_each_take_the_one_suggested_command() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.put("one");
         let id = host.save();
         host.put("two");
-        host.ctl(&["put", "/registry/secrets/shop/db", "x"]).ok();
+        host.ctl(&["put", "/registry/secrets/shop/db", "x"]).assert_ok();
         host.save();
 
-        let text = host.run(&["--to", &id, "--restore"]).ok().stdout_text();
+        let text = host.run(&["--to", &id, "--restore"]).assert_ok().stdout_text();
         assert!(text.contains(&wording_with("restore.comparison", &[&1, &0, &1])), "{text}");
         let preview = host.report(&["--to", &id, "--restore"], 0);
         assert_eq!(preview["source"]["revisions_given_up"], 2);
@@ -64,14 +64,14 @@ fn rollback_and_undo_each_take_the_one_suggested_command() {
 
         let before = host.revision();
         host.run_suggested_command(&preview)
-            .ok()
-            .saying(&wording_with("recover.revisions-lost", &[&2]))
-            .saying("HashKV");
+            .assert_ok()
+            .assert_stderr(&wording_with("recover.revisions-lost", &[&2]))
+            .assert_stderr("HashKV");
         assert_eq!(host.value(), "one");
         let rolled_back = host.revision();
         assert!(rolled_back > before, "clients would wait forever");
 
-        host.run_suggested_command(&host.report(&["--undo"], 0)).ok();
+        host.run_suggested_command(&host.report(&["--undo"], 0)).assert_ok();
         assert_eq!(host.value(), "two");
         assert!(host.revision() > rolled_back);
     });
@@ -79,19 +79,19 @@ fn rollback_and_undo_each_take_the_one_suggested_command() {
 
 #[test]
 fn host_is_recovered_from_the_secondary_repository_with_a_piped_identity() {
-    isolated(|| {
+    run_isolated(|| {
         let mut host = Host::new();
         crate::resolver::add_secondary_repository(&mut host.backup);
-        host.backup.unset("ETCDR_IDENTITY");
+        host.backup.unset_env("ETCDR_IDENTITY");
         host.put("one");
         host.save();
         host.put("two");
-        host.backup.run(&["snapshot", "save", "--repository", "second"]).ok();
+        host.backup.run(&["snapshot", "save", "--repository", "second"]).assert_ok();
         host.put("three");
 
         let identity = fs::read(host.backup.path("keys/identity.txt")).unwrap();
         let flags = ["--to", "latest", "--restore", "--yes", "--identity", "/dev/stdin"];
-        finish(&mut host.recover(&flags), &identity).ok();
+        run_to_exit(&mut host.recover(&flags), &identity).assert_ok();
         assert_eq!(host.value(), "two");
     });
 }
@@ -99,7 +99,7 @@ fn host_is_recovered_from_the_secondary_repository_with_a_piped_identity() {
 #[test]
 #[ignore = "extended: slow"]
 fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.put("one");
         let id = host.save();
@@ -115,10 +115,10 @@ fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
                 host.put(&value);
                 host.kill_after_step(step, &args);
                 if continues {
-                    host.run(&args).ok();
+                    host.run(&args).assert_ok();
                     assert_eq!(host.value(), "one");
                 }
-                host.run(&["--undo", "--yes"]).ok();
+                host.run(&["--undo", "--yes"]).assert_ok();
                 host.wait_for_etcd();
                 assert_eq!(host.value(), value);
             }
@@ -128,7 +128,7 @@ fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
 
 #[test]
 fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
-    isolated(|| {
+    run_isolated(|| {
         let mut host = Host::new();
         let [directory, ca_key, existing_file] =
             ["kubernetes", "kubernetes/ca.key", "kubernetes/kept"]
@@ -136,7 +136,7 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
         fs::write(&ca_key, "old").unwrap();
         fs::write(&existing_file, "old").unwrap();
         fs::write(host.backup.path("host.yaml"), format!("files: [{directory}]")).unwrap();
-        host.backup.set("ETCDR_CONFIG", &host.backup.path("host.yaml"));
+        host.backup.set_env("ETCDR_CONFIG", &host.backup.path("host.yaml"));
         host.put("one");
         host.save();
         host.put("two");
@@ -148,14 +148,14 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
         let refused = host.report(&["--yes"], 3);
         assert_eq!(refused["situation"], "files_lost");
         host.run_suggested_command(&refused)
-            .ok()
-            .saying(&wording_with("recover.step-host-files", &[&3]));
+            .assert_ok()
+            .assert_stderr(&wording_with("recover.step-host-files", &[&3]));
 
         // Simulates a recovery that was killed right after it restored the last file.
         host.power_off();
         fs::rename(host.manifest(), format!("{directory}/etcdr-recovery/etcd.yaml")).unwrap();
         host.power_on();
-        host.run(&["--files", "--yes"]).ok().saying(wording("recover.step-started"));
+        host.run(&["--files", "--yes"]).assert_ok().assert_stderr(wording("recover.step-started"));
         host.wait_for_etcd();
         assert_eq!(host.value(), "two");
 
@@ -170,7 +170,9 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
         fs::write(&ca_key, "new").unwrap();
         assert_eq!(host.report(&["--yes"], 3)["situation"], "other_authorities");
         fs::rename(&ca_key, &existing_file).unwrap();
-        host.run(&["--yes"]).ok().saying(&wording_with("recover.step-host-files", &[&2]));
+        host.run(&["--yes"])
+            .assert_ok()
+            .assert_stderr(&wording_with("recover.step-host-files", &[&2]));
         assert_eq!(host.value(), "one");
         assert_eq!(
             [ca_key, existing_file].map(|file| fs::read_to_string(file).unwrap()),
@@ -181,20 +183,20 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
 
 #[test]
 fn data_directory_is_the_default_source_if_it_is_newer_than_the_backups() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.put("one");
         host.save();
         host.put("two");
-        host.run(&["--stop", "--yes"]).ok();
-        host.run(&["--from", &host.backup.path("keys"), "--yes"]).ends_with(21);
+        host.run(&["--stop", "--yes"]).assert_ok();
+        host.run(&["--from", &host.backup.path("keys"), "--yes"]).assert_code(21);
 
         let preview = host.report(&[], 0);
         assert_eq!(preview["source"]["name"], host.backup.path("etcd"));
         assert_eq!(preview["members"][0]["revision"], 3);
         assert!(preview["members"][0]["raft_index"].as_u64() > Some(3));
 
-        host.run(&["--yes"]).ok();
+        host.run(&["--yes"]).assert_ok();
         assert_eq!(host.value(), "two");
         assert_eq!(host.report(&["--restore"], 0)["survivors"].as_array().unwrap().len(), 2);
     });
@@ -202,23 +204,23 @@ fn data_directory_is_the_default_source_if_it_is_newer_than_the_backups() {
 
 #[test]
 fn corrupt_database_without_a_wal_is_restored_from_the_snapshot_and_not_from_a_local_copy() {
-    isolated(|| {
+    run_isolated(|| {
         let mut host = Host::new();
         host.put("one");
         host.save();
         for number in 0..6 {
             let value = format!("value-{number}-{}", "x".repeat(3000));
-            host.ctl(&["put", &format!("key{number}"), &value]).ok();
+            host.ctl(&["put", &format!("key{number}"), &value]).assert_ok();
         }
         host.wait_for_flush();
         host.power_off();
 
         let kubeadm_backup = host.backup.path("kubernetes/tmp/kubeadm-backup-etcd-2026-01-01/etcd");
         fs::create_dir_all(Path::new(&kubeadm_backup).parent().unwrap()).unwrap();
-        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &kubeadm_backup]).ok();
+        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &kubeadm_backup]).assert_ok();
         host.corrupt_pages_with("value-2-");
         fs::remove_dir_all(host.backup.path("etcd/member/wal")).unwrap();
-        host.run(&["--stop", "--yes"]).ok();
+        host.run(&["--stop", "--yes"]).assert_ok();
         host.power_on();
 
         let preview = host.wait_for_diagnosis("quorum_lost");
@@ -230,29 +232,30 @@ fn corrupt_database_without_a_wal_is_restored_from_the_snapshot_and_not_from_a_l
             preview["survivors"][1].as_str().unwrap().starts_with(&kubeadm_backup),
             "{preview:#}"
         );
-        host.run_suggested_command(&preview).ok();
+        host.run_suggested_command(&preview).assert_ok();
         assert_eq!(host.value(), "one");
     });
 }
 
 #[test]
 fn success_is_not_reported_if_etcd_starts_on_other_data() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::new();
         host.put("one");
         let id = host.save();
 
         let mounted = host.backup.path("mounted");
         fs::write(&mounted, host.backup.path("other")).unwrap();
-        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &host.backup.path("other")]).ok();
+        run(Path::new("cp"), &["-a", &host.backup.path("etcd"), &host.backup.path("other")])
+            .assert_ok();
         let args = ["--to", &id, "--restore", "--yes"];
-        host.run(&args).ends_with(1).saying(wording("recover.wrong-data"));
+        host.run(&args).assert_code(1).assert_stderr(wording("recover.wrong-data"));
     });
 }
 
 #[test]
 fn nospace_alarm_is_cleared_by_one_command_unless_live_data_fills_the_quota() {
-    isolated(|| {
+    run_isolated(|| {
         let host = Host::with_flags("    - --quota-backend-bytes=2000000\n");
         let value = vec![b'x'; 200_000];
         let fill_and_reclaim = |key: &dyn Fn(usize) -> String| {
@@ -261,24 +264,24 @@ fn nospace_alarm_is_cleared_by_one_command_unless_live_data_fills_the_quota() {
             host.run_suggested_command(&host.wait_for_diagnosis("no_space"))
         };
 
-        fill_and_reclaim(&|_| "a".to_owned()).ok();
-        assert_eq!(host.backup.ids().len(), 1);
+        fill_and_reclaim(&|_| "a".to_owned()).assert_ok();
+        assert_eq!(host.backup.snapshot_ids().len(), 1);
         host.put("one");
 
         // Free pages also count toward the quota, so the first rounds still find space to reclaim.
         let mut rounds = (0..20).map(|round| {
             fill_and_reclaim(&|number| format!("/registry/events/default/{round}-{number}"))
         });
-        let refused = rounds.find(|reclaimed| reclaimed.code != 0).unwrap().ends_with(1);
-        refused.saying("/registry/events").saying("--quota-backend-bytes=");
+        let refused = rounds.find(|reclaimed| reclaimed.code != 0).unwrap().assert_code(1);
+        refused.assert_stderr("/registry/events").assert_stderr("--quota-backend-bytes=");
     });
 }
 
 #[test]
 fn unfinished_journal_from_an_earlier_version_is_resumed() {
-    isolated(|| {
-        let mut backup = compatibility::opened(&WITH_HOST_FILES);
-        backup.set("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
+    run_isolated(|| {
+        let mut backup = compatibility::open_archived_repository(&WITH_HOST_FILES);
+        backup.set_env("ETCDR_SIGNING_KEY", &backup.path("written/keys/signing.key"));
         let mut host = Host::without_manifest(backup, "cp1", "http://127.0.0.1:2379");
 
         let recovery = host.backup.dir().join("kubernetes/etcdr-recovery");
@@ -296,7 +299,7 @@ fn unfinished_journal_from_an_earlier_version_is_resumed() {
 
         let text = host.run(&[]);
         assert!(text.stdout_text().contains("2026-12-26 01:27:56"), "{text:?}");
-        host.run(&["--yes"]).ok();
+        host.run(&["--yes"]).assert_ok();
         // The value "two" is at revision 22, which only the journal selects. The newest backup has
         // the value "spooled".
         assert_eq!(host.value(), "two");

@@ -7,21 +7,21 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use etcdr_tests::backup::{Backup, etcdr};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::process::{command, finish};
-use etcdr_tests::s3::S3;
+use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::{Method, StatusCode};
 
-use crate::stream::stored_segments::copy;
+use crate::stream::stored_segments::replace_with_copy;
 
 /// A callback that the S3 server runs at most once, when a matching request arrives.
 type Hook = Arc<Mutex<Option<Box<dyn FnOnce() + Send>>>>;
 
 /// Starts an S3 server that runs `hook` on the first GET request whose path contains `path_part`.
-fn start_s3_with_hook(path_part: &'static str, hook: &Hook) -> S3 {
+fn start_s3_with_hook(path_part: &'static str, hook: &Hook) -> S3Server {
     let hook = Arc::clone(hook);
     let rule = move |method: &Method, path: &str| -> Option<StatusCode> {
         if *method == Method::GET
@@ -32,16 +32,16 @@ fn start_s3_with_hook(path_part: &'static str, hook: &Hook) -> S3 {
         }
         None
     };
-    S3::start_with(Arc::new(rule), None)
+    S3Server::start_with(Arc::new(rule), None)
 }
 
 /// Runs an etcdr command line on the repository in the directory `root`, and asserts that it
 /// succeeds.
 fn run_on_directory(root: &Path, config: &str, line: &str) {
-    let mut process = command(etcdr());
+    let mut process = command(etcdr_binary());
     process.args(line.split(' ')).env("ETCDR_CONFIG", config);
     process.env("ETCDR_REPOSITORY", format!("file://{}", root.display()));
-    let output = finish(&mut process, &[]);
+    let output = run_to_exit(&mut process, &[]);
     assert_eq!(output.code, 0, "{line}: {output:?}");
 }
 
@@ -70,22 +70,22 @@ const CONCURRENT_COMMANDS: [&str; 7] = [
 #[test]
 #[ignore = "extended: slow"]
 fn concurrent_changes_by_another_command_cause_no_warnings() {
-    let scratch = Backup::without_repository();
+    let scratch = BackupFixture::without_repository();
     let cluster = Cluster::new(versions::newest(), 1, &scratch.dir().join("live"));
 
     for (first, path_part) in INTERRUPTED_COMMANDS {
         let hook = Hook::default();
         let s3 = start_s3_with_hook(path_part, &hook);
-        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-        backup.watch(&cluster);
+        let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+        backup.use_cluster(&cluster);
         let mut ids: Vec<String> = (0..4).map(|_| backup.save()).collect();
         ids.sort();
-        let root = s3.bucket().join("etcd");
+        let root = s3.bucket_dir().join("etcd");
         let pristine = backup.dir().join("sound");
-        copy(&root, &pristine);
+        replace_with_copy(&root, &pristine);
 
         for second in CONCURRENT_COMMANDS {
-            copy(&pristine, &root);
+            replace_with_copy(&pristine, &root);
             // Clears the local state and cache, which describe objects from the previous case.
             for state_dir in [".local", ".cache"] {
                 drop(std::fs::remove_dir_all(backup.path(state_dir)));
@@ -127,16 +127,16 @@ fn concurrent_changes_by_another_command_cause_no_warnings() {
 
 #[test]
 fn concurrent_deletion_outside_of_etcdr_is_still_reported() {
-    let scratch = Backup::without_repository();
+    let scratch = BackupFixture::without_repository();
     let cluster = Cluster::new(versions::newest(), 1, &scratch.dir().join("live"));
     let hook = Hook::default();
     let s3 = start_s3_with_hook("/images/", &hook);
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-    backup.watch(&cluster);
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    backup.use_cluster(&cluster);
     let ids: Vec<String> = (0..3).map(|_| backup.save()).collect();
 
-    let manifest = s3.bucket().join(format!("etcd/default/manifests/{}.json", ids[0]));
-    let image = s3.bucket().join(format!("etcd/default/images/{}.db.zst.age", ids[0]));
+    let manifest = s3.bucket_dir().join(format!("etcd/default/manifests/{}.json", ids[0]));
+    let image = s3.bucket_dir().join(format!("etcd/default/images/{}.db.zst.age", ids[0]));
     *hook.lock().unwrap() = Some(Box::new(move || {
         for file in [manifest, image] {
             std::fs::remove_file(file).unwrap();

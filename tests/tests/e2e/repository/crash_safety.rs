@@ -6,19 +6,19 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::{Backup, files_under};
+use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{rounds, versions};
 
-use crate::{assert_nothing_restored, boot, one_member, restore};
+use crate::{assert_nothing_restored, boot_restored, one_member_layout, restore};
 
 /// Starts a cluster with enough data that a save runs long enough to be interrupted.
-fn start_large_cluster(backup: &mut Backup) -> Cluster {
+fn start_large_cluster(backup: &mut BackupFixture) -> Cluster {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 21, 24);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster
 }
 
@@ -36,7 +36,7 @@ fn sleep_randomly(rng: &mut Rng, max: Duration) {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn killed_save_leaves_only_complete_snapshots() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     let full_duration = measure(|| drop(backup.save()));
 
@@ -46,40 +46,40 @@ fn killed_save_leaves_only_complete_snapshots() {
     for _ in 0..count {
         let mut running = backup.spawn(&["snapshot", "save"]);
         sleep_randomly(&mut rng, full_duration);
-        kill_count += usize::from(running.alive());
+        kill_count += usize::from(running.is_running());
         running.kill();
-        for id in backup.ids() {
-            backup.run(&["verify", &id, "--level", "object"]).ok();
+        for id in backup.snapshot_ids() {
+            backup.run(&["verify", &id, "--level", "object"]).assert_ok();
         }
     }
     assert!(kill_count > 0, "every save was over before it could be killed");
 
     let id = backup.save();
-    backup.run(&["verify", &id, "--level", "structure"]).ok();
+    backup.run(&["verify", &id, "--level", "structure"]).assert_ok();
     drop(cluster);
 }
 
 #[test]
 fn interrupted_save_cleans_up_and_reports_the_interruption() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     let proxy = etcdr_tests::proxy::Proxy::start(
         cluster.endpoint().trim_start_matches("http://"),
         etcdr_tests::proxy::Fault::Slow(2 << 20),
     );
-    backup.set("ETCDCTL_ENDPOINTS", &proxy.address);
+    backup.set_env("ETCDCTL_ENDPOINTS", &proxy.address);
 
     for signal in ["INT", "TERM"] {
         let mut running = backup.spawn(&["snapshot", "save"]);
-        let before = proxy.moved();
-        while proxy.moved() < before + 1_000_000 && running.alive() {
+        let before = proxy.bytes_transferred();
+        while proxy.bytes_transferred() < before + 1_000_000 && running.is_running() {
             std::thread::sleep(Duration::from_millis(5));
         }
 
         running.signal(signal);
         assert_eq!(running.wait(), 130, "{}", running.log());
         assert!(running.log().contains(wording("command.interrupted")), "{}", running.log());
-        assert_eq!(backup.objects(), ["etcdr.json"]);
+        assert_eq!(backup.object_keys(), ["etcdr.json"]);
     }
 }
 
@@ -100,12 +100,12 @@ fn killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source() {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     backup.save();
     drop(cluster);
 
-    let members = one_member(&backup);
+    let members = one_member_layout(&backup);
     let target = &members[0].data_dir;
     let initial_cluster = etcdr_tests::etcd::initial_cluster(&members);
     let parent = target.parent().unwrap();
@@ -140,7 +140,7 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
                 std::hint::spin_loop();
             }
         }
-        kill_count += usize::from(running.alive());
+        kill_count += usize::from(running.is_running());
         running.kill();
 
         let files_after_kill = files_under(parent);
@@ -166,13 +166,13 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
 /// Kills a restore with `extra_args` at random times, and checks the target after each kill.
 #[track_caller]
 fn check_killed_restore(extra_args: &[&str]) {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     backup.save();
     let live_hash = cluster.hash_kv(cluster.revision())[0];
     drop(cluster);
 
-    let members = one_member(&backup);
+    let members = one_member_layout(&backup);
     let target = members[0].data_dir.clone();
     let parent = target.parent().unwrap().to_owned();
     let dir = parent.display().to_string();
@@ -188,7 +188,7 @@ fn check_killed_restore(extra_args: &[&str]) {
         drop(std::fs::remove_dir_all(&parent));
         let mut running = backup.spawn(&args);
         sleep_randomly(&mut rng, full_duration);
-        kill_count += usize::from(running.alive());
+        kill_count += usize::from(running.is_running());
         running.kill();
 
         if target.exists() {
@@ -209,12 +209,12 @@ fn check_killed_restore(extra_args: &[&str]) {
         "every restore was over before it could be killed ({complete} complete)"
     );
 
-    let restored = boot(versions::newest(), members);
+    let restored = boot_restored(versions::newest(), members);
     assert_eq!(restored.hash_kv(restored.revision()), [live_hash]);
 }
 
 #[track_caller]
-fn assert_complete_data_dir(backup: &Backup, target: &Path) {
+fn assert_complete_data_dir(backup: &BackupFixture, target: &Path) {
     let db = target.join("member/snap/db").display().to_string();
     // A restored database has no trailing checksum, which causes a warning.
     let output = backup.run(&["verify", "--file", &db, "--level", "structure"]);
@@ -229,12 +229,12 @@ fn assert_complete_data_dir(backup: &Backup, target: &Path) {
 #[test]
 #[ignore = "extended: slow"]
 fn interrupted_restore_leaves_no_files() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     backup.save();
     drop(cluster);
 
-    let members = one_member(&backup);
+    let members = one_member_layout(&backup);
     let target = &members[0].data_dir;
     let data_dir = target.display().to_string();
     let initial_cluster = etcdr_tests::etcd::initial_cluster(&members);

@@ -5,25 +5,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etcdr_node::ConnectOptions;
-use etcdr_operations::capture::{self, AgreementPolicy, Always, SaveRequest};
+use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_repository::{Location, Repository, SealOptions, StoreOptions};
 use etcdr_schemas::config::AgreementConfig;
-use etcdr_schemas::{Hidden, Progress};
-use etcdr_tests::backup::Backup;
-use etcdr_tests::clock::next_second;
+use etcdr_schemas::{NoProgress, Progress};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::source::Source;
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
-use crate::{boot, one_member, restore};
+use crate::{boot_restored, one_member_layout, restore};
 
 const DAY_SECONDS: i64 = 86_400;
 
 /// Starts a single-member cluster that contains the key `/in/{name}`.
-fn start_cluster(backup: &Backup, name: &str) -> Cluster {
+fn start_cluster(backup: &BackupFixture, name: &str) -> Cluster {
     let dir = PathBuf::from(backup.path(name));
     let cluster = Cluster::new(versions::newest(), 1, &dir);
     cluster.ctl(&["put", &format!("/in/{name}"), "1"]);
@@ -31,17 +31,17 @@ fn start_cluster(backup: &Backup, name: &str) -> Cluster {
 }
 
 /// Saves a snapshot of `cluster`, and returns the command's stderr and exit code.
-fn save(backup: &mut Backup, cluster: &Cluster) -> (String, i32) {
+fn save(backup: &mut BackupFixture, cluster: &Cluster) -> (String, i32) {
     // Snapshot IDs are ordered with a resolution of one second.
-    next_second();
-    backup.watch(cluster);
+    wait_for_next_second();
+    backup.use_cluster(cluster);
     let output = backup.run(&["snapshot", "save"]);
     (output.stderr.clone(), output.code)
 }
 
 /// Saves a snapshot with a clock that is `seconds` ahead (behind, if negative), and returns its ID.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn save_with_clock_skew(backup: &Backup, cluster: &Cluster, seconds: i64) -> String {
+fn save_with_clock_skew(backup: &BackupFixture, cluster: &Cluster, seconds: i64) -> String {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let location: Location = backup.repository.parse().unwrap();
@@ -58,30 +58,31 @@ fn save_with_clock_skew(backup: &Backup, cluster: &Cluster, seconds: i64) -> Str
             files: Vec::new(),
             trigger: None,
             pace: None,
-            agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
+            agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
         };
 
         let clock = move || chrono::Utc::now() + chrono::Duration::seconds(seconds);
-        let progress: Arc<dyn Progress> = Arc::new(Hidden);
-        let saved = capture::save(&repository, request, &clock, &progress, &Always).await.unwrap();
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+        let saved =
+            capture::save(&repository, request, &clock, &progress, &AlwaysCommit).await.unwrap();
         saved[0].manifest.id.to_string()
     })
 }
 
 /// Returns the etcd cluster ID in the manifest of the snapshot that `name` selects.
-fn cluster_id_of(backup: &Backup, name: &str) -> String {
-    let report = backup.json(&["snapshot", "show", name]);
+fn cluster_id_of(backup: &BackupFixture, name: &str) -> String {
+    let report = backup.run_json(&["snapshot", "show", name]);
     report["manifest"]["cluster_id"].as_str().unwrap().to_owned()
 }
 
-fn snapshot_id_of(backup: &Backup, name: &str) -> String {
-    backup.json(&["snapshot", "show", name])["manifest"]["id"].as_str().unwrap().to_owned()
+fn snapshot_id_of(backup: &BackupFixture, name: &str) -> String {
+    backup.run_json(&["snapshot", "show", name])["manifest"]["id"].as_str().unwrap().to_owned()
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn two_clusters_under_one_name_keep_their_snapshots_and_are_reported() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster_a = start_cluster(&backup, "a");
     let cluster_b = start_cluster(&backup, "b");
     assert_eq!(save(&mut backup, &cluster_a).1, 0);
@@ -98,8 +99,8 @@ fn two_clusters_under_one_name_keep_their_snapshots_and_are_reported() {
     assert_ne!(id_a, id_b);
 
     // The snapshots of one cluster do not cause the other cluster's only snapshot to be pruned.
-    backup.run(&["prune", "--keep-last", "2"]).ok();
-    let ids = backup.ids();
+    backup.run(&["prune", "--keep-last", "2"]).assert_ok();
+    let ids = backup.snapshot_ids();
     assert!(ids.len() == 3 && ids.contains(&snapshot_a), "{ids:?}");
 
     // The first cluster turns out to be alive, so every save from either cluster warns.
@@ -123,7 +124,7 @@ fn two_clusters_under_one_name_keep_their_snapshots_and_are_reported() {
         &["restore", "@2099-01-01T00:00:00Z", "--data-dir", "r", "--name", "n"],
         &["verify", "@r999999"],
     ] {
-        let output = backup.run(args).ends_with(21);
+        let output = backup.run(args).assert_code(21);
         let text = output.stderr.clone();
         assert!(text.contains(&id_a) && text.contains(&id_b), "{args:?}: {text}");
         assert!(text.contains("latest@"), "{text}");
@@ -131,20 +132,20 @@ fn two_clusters_under_one_name_keep_their_snapshots_and_are_reported() {
     assert!(!Path::new(&backup.path("r")).exists());
 
     for (id, key) in [(&id_a, "/in/a"), (&id_b, "/in/b")] {
-        let members = one_member(&backup);
+        let members = one_member_layout(&backup);
         restore(&backup, &[&format!("latest@{id}")], &members, &["--replace"]);
-        let restored = boot(versions::newest(), members);
+        let restored = boot_restored(versions::newest(), members);
         let keys = restored.ctl(&["get", "--prefix", "/in/", "--keys-only"]);
         assert_eq!(keys.trim(), key);
     }
 
     // Each cluster has its own intact manifest chain.
-    for id in backup.ids() {
-        let output = backup.run(&["verify", &id, "--level", "manifest"]).ok();
+    for id in backup.snapshot_ids() {
+        let output = backup.run(&["verify", &id, "--level", "manifest"]).assert_ok();
         assert!(!output.stderr.contains(wording("verify.hash-chain")), "{id}");
     }
 
-    let audit = backup.json(&["audit", "--no-report", "--level", "manifest"]);
+    let audit = backup.run_json(&["audit", "--no-report", "--level", "manifest"]);
     let codes = audit["counts"].as_object().unwrap();
     assert!(codes.contains_key("snapshot.cluster.interleaved"), "{audit}");
     assert!(!codes.keys().any(|code| code.starts_with("manifest.chain")), "{audit}");
@@ -152,15 +153,15 @@ fn two_clusters_under_one_name_keep_their_snapshots_and_are_reported() {
 
 #[test]
 fn restored_cluster_is_reported_once_and_has_its_own_latest_snapshot() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let mut lost = start_cluster(&backup, "lost");
     assert_eq!(save(&mut backup, &lost).1, 0);
     let old_cluster_id = cluster_id_of(&backup, "latest");
     lost.kill();
 
-    let members = one_member(&backup);
+    let members = one_member_layout(&backup);
     restore(&backup, &["latest"], &members, &[]);
-    let restored = boot(versions::newest(), members);
+    let restored = boot_restored(versions::newest(), members);
     restored.ctl(&["put", "/after", "1"]);
 
     let (stderr, code) = save(&mut backup, &restored);
@@ -176,7 +177,7 @@ fn restored_cluster_is_reported_once_and_has_its_own_latest_snapshot() {
 
 #[test]
 fn future_dated_snapshot_is_not_treated_as_the_latest() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&backup, "a");
     let future_id = save_with_clock_skew(&backup, &cluster, 30 * DAY_SECONDS);
     assert_eq!(snapshot_id_of(&backup, "latest"), future_id, "there is no other");
@@ -185,16 +186,19 @@ fn future_dated_snapshot_is_not_treated_as_the_latest() {
     assert_eq!(save(&mut backup, &cluster).1, 0);
     let current_id = snapshot_id_of(&backup, "latest");
     assert_ne!(current_id, future_id);
-    let output = backup.run(&["verify", "latest", "--level", "object"]).ok();
+    let output = backup.run(&["verify", "latest", "--level", "object"]).assert_ok();
     assert!(output.stdout_text().contains(&current_id));
 
-    let members = one_member(&backup);
+    let members = one_member_layout(&backup);
     restore(&backup, &["latest"], &members, &[]);
-    let keys = boot(versions::newest(), members).ctl(&["get", "/newer", "--keys-only"]);
+    let keys = boot_restored(versions::newest(), members).ctl(&["get", "/newer", "--keys-only"]);
     assert_eq!(keys.trim(), "/newer");
-    backup.run(&["snapshot", "delete", "latest", "--yes"]).ends_with(1).saying(&current_id);
+    backup
+        .run(&["snapshot", "delete", "latest", "--yes"])
+        .assert_code(1)
+        .assert_stderr(&current_id);
 
-    let audit = backup.json(&["audit", "--no-report", "--max-age", "1h"]);
+    let audit = backup.run_json(&["audit", "--no-report", "--max-age", "1h"]);
     assert_eq!(audit["inventory"]["newest"], current_id);
     let codes: Vec<_> = audit["counts"].as_object().unwrap().keys().collect();
     assert!(codes.contains(&&"snapshot.clock.future".to_owned()), "{codes:?}");
@@ -202,8 +206,8 @@ fn future_dated_snapshot_is_not_treated_as_the_latest() {
 
     // Later snapshots link to those with a correct time.
     assert_eq!(save(&mut backup, &cluster).1, 0);
-    for id in backup.ids() {
-        let output = backup.run(&["verify", &id, "--level", "manifest"]).ok();
+    for id in backup.snapshot_ids() {
+        let output = backup.run(&["verify", &id, "--level", "manifest"]).assert_ok();
         assert!(!output.stderr.contains(wording("verify.hash-chain")), "{id}");
     }
 }
@@ -211,7 +215,7 @@ fn future_dated_snapshot_is_not_treated_as_the_latest() {
 #[test]
 #[ignore = "extended: slow"]
 fn agents_ignore_future_snapshots_and_different_clusters_do_not_share_locks() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster_a = start_cluster(&backup, "a");
     let cluster_b = start_cluster(&backup, "b");
     let old_id = save_with_clock_skew(&backup, &cluster_a, -10 * DAY_SECONDS);
@@ -219,17 +223,18 @@ fn agents_ignore_future_snapshots_and_different_clusters_do_not_share_locks() {
 
     let mut idle_agent = Agent::new(&backup, "waiting", cluster_a.endpoint(), "@yearly");
     idle_agent.config["schedules"][0]["on_start"] = "wait".into();
-    idle_agent.write();
+    idle_agent.write_config();
     idle_agent.start(&backup);
-    let has_listed = |agent: &Agent| agent.get("/").0 == 200 && !agent.status()["stored"].is_null();
-    until("the list was read", || has_listed(&idle_agent), || idle_agent.said());
+    let has_listed =
+        |agent: &Agent| agent.http_get("/").0 == 200 && !agent.status()["stored"].is_null();
+    wait_until("the list was read", || has_listed(&idle_agent), || idle_agent.log());
 
     let status = idle_agent.status();
     assert_eq!(status["newest"]["id"], old_id.as_str(), "{status}");
     assert_eq!(status["newest"]["on_target"], false, "{status}");
     let age = status["newest"]["age_seconds"].as_i64().unwrap();
     assert!((10 * DAY_SECONDS..11 * DAY_SECONDS).contains(&age), "{status}");
-    let metrics = idle_agent.get("/metrics").1;
+    let metrics = idle_agent.http_get("/metrics").1;
     for line in ["etcdr_on_target 0", "etcdr_live_clusters{} 1.0"] {
         assert!(metrics.lines().any(|actual| actual == line), "no {line} in\n{metrics}");
     }
@@ -242,7 +247,7 @@ fn agents_ignore_future_snapshots_and_different_clusters_do_not_share_locks() {
         .collect();
     agents.iter_mut().for_each(|agent| agent.start(&backup));
 
-    let logs = || agents.iter().map(Agent::said).collect::<String>();
+    let logs = || agents.iter().map(Agent::log).collect::<String>();
     let has_warning = |agent: &Agent| {
         let status = agent.status();
         let is_interleave_warning =
@@ -250,12 +255,12 @@ fn agents_ignore_future_snapshots_and_different_clusters_do_not_share_locks() {
         status["warnings"].as_array().unwrap().iter().any(is_interleave_warning)
     };
     for agent in &agents {
-        until("the agent is up", || agent.get("/").0 == 200, logs);
-        until("the other cluster is noticed", || has_warning(agent), logs);
+        wait_until("the agent is up", || agent.http_get("/").0 == 200, logs);
+        wait_until("the other cluster is noticed", || has_warning(agent), logs);
         let metric = "etcdr_live_clusters{} 2.0";
-        let has_metric = || agent.get("/metrics").1.lines().any(|line| line == metric);
-        until("the metric says so", has_metric, logs);
-        agent.says(wording("save.clusters-interleaved"));
+        let has_metric = || agent.http_get("/metrics").1.lines().any(|line| line == metric);
+        wait_until("the metric says so", has_metric, logs);
+        agent.wait_for_log(wording("save.clusters-interleaved"));
 
         let status = agent.status();
         assert_eq!(status["live_clusters"].as_array().unwrap().len(), 2, "{status}");
@@ -266,7 +271,7 @@ fn agents_ignore_future_snapshots_and_different_clusters_do_not_share_locks() {
     }
 
     assert!(!logs().contains(wording("log.schedule-run-by-other-agent")), "{}", logs());
-    let lock_keys = backup.objects().into_iter().filter(|key| key.contains("/claims/often."));
+    let lock_keys = backup.object_keys().into_iter().filter(|key| key.contains("/claims/often."));
     let lock_groups: std::collections::BTreeSet<_> =
         lock_keys.map(|key| key.split('/').nth(2).unwrap().to_owned()).collect();
     assert_eq!(lock_groups.len(), 2, "{lock_groups:?}");
@@ -274,14 +279,14 @@ fn agents_ignore_future_snapshots_and_different_clusters_do_not_share_locks() {
 
 #[test]
 fn imported_file_is_ordered_by_its_own_time_and_cluster() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_cluster(&backup, "a");
     assert_eq!(save(&mut backup, &cluster).1, 0);
     let saved_id = snapshot_id_of(&backup, "latest");
-    let source = Source::of(versions::newest());
+    let source = SourceSnapshot::for_version(versions::newest());
     let foreign_file = source.file.display().to_string();
     let import = |args: &[&str]| {
-        let output = backup.run(&[&["snapshot", "import"], args].concat()).ok();
+        let output = backup.run(&[&["snapshot", "import"], args].concat()).assert_ok();
         let note = output.stderr.clone();
         (output.stdout_text().trim().to_owned(), note)
     };
@@ -293,7 +298,7 @@ fn imported_file_is_ordered_by_its_own_time_and_cluster() {
             || note.contains("latest"),
         "{note}"
     );
-    let report = backup.json(&["snapshot", "show", &id]);
+    let report = backup.run_json(&["snapshot", "show", &id]);
     assert_eq!(report["manifest"]["kind"], "imported");
     assert_eq!(report["manifest"]["taken_at"], "2026-01-02T03:04:05Z");
     assert!(report["manifest"]["cluster_id"].is_string(), "{report}");
@@ -316,14 +321,14 @@ fn imported_file_is_ordered_by_its_own_time_and_cluster() {
     set_file_time(0);
     let (undated_id, note) = import(&[&copied]);
     assert!(note.contains(wording("import.time-unknown")), "{note}");
-    let report = backup.json(&["snapshot", "show", &undated_id]);
+    let report = backup.run_json(&["snapshot", "show", &undated_id]);
     assert!(report["manifest"]["taken_at"].is_null(), "{report}");
     assert_eq!(snapshot_id_of(&backup, "latest"), saved_id);
-    backup.run(&["snapshot", "import", &copied, "--taken-at", "2199-01-01 00:00"]).ends_with(2);
+    backup.run(&["snapshot", "import", &copied, "--taken-at", "2199-01-01 00:00"]).assert_code(2);
 
     // A file from the same cluster is recognized by its members. IDs have a resolution of one
     // second.
-    next_second();
+    wait_for_next_second();
     cluster.ctl(&["snapshot", "save", &backup.path("own.db")]);
     let (own_id, _) = import(&[&backup.path("own.db")]);
     assert_eq!(cluster_id_of(&backup, &own_id), cluster_id_of(&backup, &saved_id));
@@ -331,8 +336,8 @@ fn imported_file_is_ordered_by_its_own_time_and_cluster() {
 
     // The manifest chain skips the imported snapshots, so verify and audit find no break.
     assert_eq!(save(&mut backup, &cluster).1, 0);
-    for id in backup.ids() {
-        let output = backup.run(&["verify", &id, "--level", "manifest"]).ok();
+    for id in backup.snapshot_ids() {
+        let output = backup.run(&["verify", &id, "--level", "manifest"]).assert_ok();
         assert!(!output.stderr.contains(wording("verify.hash-chain")), "{id}");
     }
     let audit = backup.run(&["audit", "--level", "manifest"]);
@@ -341,7 +346,7 @@ fn imported_file_is_ordered_by_its_own_time_and_cluster() {
 
 #[test]
 fn snapshot_list_marks_snapshots_that_need_attention() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster_a = start_cluster(&backup, "a");
     let cluster_b = start_cluster(&backup, "b");
     save(&mut backup, &cluster_b);
@@ -354,21 +359,21 @@ fn snapshot_list_marks_snapshots_that_need_attention() {
     save(&mut backup, &cluster_a);
     let intact_id = snapshot_id_of(&backup, "latest");
     let future_id = save_with_clock_skew(&backup, &cluster_a, 30 * DAY_SECONDS);
-    let source = Source::of(versions::newest()).file.display().to_string();
-    let output = backup.run(&["snapshot", "import", &source, "--taken-at", "unknown"]).ok();
+    let source = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+    let output = backup.run(&["snapshot", "import", &source, "--taken-at", "unknown"]).assert_ok();
     let imported_id = output.stdout_text().trim().to_owned();
 
-    let image_path = |id: &str| backup.object(&format!("default/images/{id}.db.zst.age"));
+    let image_path = |id: &str| backup.object_path(&format!("default/images/{id}.db.zst.age"));
     let mut bytes = std::fs::read(image_path(&corrupt_id)).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(image_path(&corrupt_id), bytes).unwrap();
     std::fs::remove_file(image_path(&missing_id)).unwrap();
-    backup.run(&["audit"]).ends_with(20);
+    backup.run(&["audit"]).assert_code(20);
 
     for columns in ["80", "200"] {
-        backup.set("COLUMNS", columns);
-        let output = backup.run(&["snapshot", "list"]).ok();
+        backup.set_env("COLUMNS", columns);
+        let output = backup.run(&["snapshot", "list"]).assert_ok();
         let text = output.stdout_text();
 
         // A narrow terminal shows short IDs, which every command accepts.
@@ -376,7 +381,7 @@ fn snapshot_list_marks_snapshots_that_need_attention() {
         let is_row =
             |line: &&str, id: &str| line.starts_with(&short_id(id)) || line.starts_with(id);
         let row = |id: &str| text.lines().find(|line| is_row(line, id)).unwrap().to_owned();
-        backup.run(&["snapshot", "show", row(&intact_id).split(' ').next().unwrap()]).ok();
+        backup.run(&["snapshot", "show", row(&intact_id).split(' ').next().unwrap()]).assert_ok();
 
         let expected = [
             (&corrupt_id, wording("list.damaged-mark")),
@@ -406,7 +411,7 @@ fn snapshot_list_marks_snapshots_that_need_attention() {
         assert!(output.stderr.contains(wording("list.data-missing")), "{}", output.stderr);
     }
 
-    let list = backup.json(&["snapshot", "list"]);
+    let list = backup.run_json(&["snapshot", "list"]);
     let rows = list["snapshots"].as_array().unwrap();
     let row = |id: &str| rows.iter().find(|row| row["id"] == id).unwrap();
     assert_eq!(list["repository"], backup.repository.as_str());
@@ -420,8 +425,8 @@ fn snapshot_list_marks_snapshots_that_need_attention() {
 
 #[test]
 fn unknown_cluster_name_is_an_error() {
-    let mut backup = Backup::new();
-    backup.run(&["snapshot", "list"]).ok();
+    let mut backup = BackupFixture::new();
+    backup.run(&["snapshot", "list"]).assert_ok();
     let cluster = start_cluster(&backup, "a");
     assert_eq!(save(&mut backup, &cluster).1, 0);
 
@@ -433,7 +438,7 @@ fn unknown_cluster_name_is_an_error() {
         &["prune", "--keep-last", "1"],
         &["restore", "latest", "--data-dir", "r", "--name", "n"],
     ] {
-        let output = backup.run(&[args, &["--cluster", "defualt"]].concat()).ends_with(21);
+        let output = backup.run(&[args, &["--cluster", "defualt"]].concat()).assert_code(21);
         let text = output.stderr.clone();
         assert!(
             text.contains(&wording_with("repository.unknown-cluster", &[&"defualt"]))

@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::clock::next_second;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use serde_json::Value;
 
 use super::{KEY, add_secondary_repository, write_next_revision};
 use crate::one_member_cluster;
-use crate::stream::in_a_second;
+use crate::stream::mark_point_in_time;
 
 /// Read-only commands, each with the JSON pointer to the revision in its output.
 const READ_COMMANDS: [(&str, &str); 5] = [
@@ -23,28 +23,28 @@ const READ_COMMANDS: [(&str, &str); 5] = [
 /// Two repositories with snapshots at revisions 2 (in both), 3 (primary only) and 4 (secondary
 /// only).
 struct FailoverFixture {
-    backup: Backup,
+    backup: BackupFixture,
     cluster: Cluster,
 }
 
 impl FailoverFixture {
     fn new() -> Self {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let cluster = one_member_cluster(&mut backup);
         add_secondary_repository(&mut backup);
 
         let failover = Self { backup, cluster };
         failover.save("primary");
-        failover.backup.run(&["copy", "--all", "--to", "second"]).ok();
+        failover.backup.run(&["copy", "--all", "--to", "second"]).assert_ok();
         failover.save("primary");
-        next_second();
+        wait_for_next_second();
         failover.save("second");
         failover
     }
 
     fn save(&self, repository: &str) {
         write_next_revision(&self.cluster);
-        self.backup.json(&["snapshot", "save", "--repository", repository]);
+        self.backup.run_json(&["snapshot", "save", "--repository", repository]);
     }
 
     /// Asserts that each command resolves `name` to `revision` and exits with `code`.
@@ -52,13 +52,13 @@ impl FailoverFixture {
     fn check(&self, commands: &[(&str, &str)], name: &str, revision: i64, code: i32) {
         for (command, pointer) in commands {
             let command = format!("{} --output json", command.replace("NAME", name));
-            let report = self.backup.run(&command.split(' ').collect::<Vec<_>>()).ends_with(code);
+            let report = self.backup.run(&command.split(' ').collect::<Vec<_>>()).assert_code(code);
             assert_eq!(report.json().pointer(pointer), Some(&revision.into()), "{command}");
         }
     }
 
     fn restore_notice_codes(&self, name: &str) -> Vec<String> {
-        let plan = self.backup.json(&["restore", name, "--data-dir", "restored", "--dry-run"]);
+        let plan = self.backup.run_json(&["restore", name, "--data-dir", "restored", "--dry-run"]);
         codes(&plan["notices"])
     }
 }
@@ -71,7 +71,7 @@ fn codes(list: &Value) -> Vec<String> {
 #[test]
 fn relative_names_consider_every_repository() {
     let failover = FailoverFixture::new();
-    let time = in_a_second();
+    let time = mark_point_in_time();
 
     for name in ["now", "latest", &time, "@r100"] {
         failover.check(&READ_COMMANDS, name, 4, 0);
@@ -81,9 +81,13 @@ fn relative_names_consider_every_repository() {
         failover.check(restore, name, revision, 0);
     }
     failover.check(restore, "now --repository primary", 3, 0);
-    failover.backup.run(&["verify", "latest~3"]).ends_with(21);
+    failover.backup.run(&["verify", "latest~3"]).assert_code(21);
     assert!(failover.restore_notice_codes("latest").contains(&"replica.newest".to_owned()));
-    failover.backup.run(&["timeline"]).ok().saying("etcdr timeline --repository second");
+    failover
+        .backup
+        .run(&["timeline"])
+        .assert_ok()
+        .assert_stderr("etcdr timeline --repository second");
 }
 
 #[test]
@@ -94,9 +98,9 @@ fn missing_or_empty_primary_repository_does_not_hide_the_secondary() {
     fs::remove_dir_all(backup.path("repository")).unwrap();
     failover.check(&READ_COMMANDS, "latest", 4, 0);
     assert!(failover.restore_notice_codes("latest").contains(&"replica.failover".to_owned()));
-    backup.run(&["verify", "latest", "--repository", "primary"]).ends_with(10);
+    backup.run(&["verify", "latest", "--repository", "primary"]).assert_code(10);
 
-    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
     failover.check(&READ_COMMANDS[..2], "now", 4, 0);
     failover.check(&READ_COMMANDS[..2], "latest~1", 2, 0);
 }
@@ -111,37 +115,37 @@ fn later_snapshot_with_a_lower_revision_is_reported_and_not_chosen() {
     failover.cluster.kill();
     fs::remove_dir_all(failover.backup.path("live")).unwrap();
     failover.cluster = one_member_cluster(&mut failover.backup);
-    next_second();
+    wait_for_next_second();
     failover.save("second");
 
     failover.check(&READ_COMMANDS[..2], "latest", 5, 3);
     assert!(failover.restore_notice_codes("now").contains(&"replica.not_used".to_owned()));
-    failover.backup.run(&["snapshot", "get", "latest", KEY]).ends_with(3);
+    failover.backup.run(&["snapshot", "get", "latest", KEY]).assert_code(3);
 }
 
 #[test]
 fn audit_and_status_include_a_snapshot_that_is_only_in_the_secondary_repository() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     add_secondary_repository(&mut backup);
     cluster.ctl(&["snapshot", "save", &backup.path("old.db")]);
-    backup.json(&["snapshot", "import", "old.db", "--taken-at", "2020-01-01T00:00:00Z"]);
+    backup.run_json(&["snapshot", "import", "old.db", "--taken-at", "2020-01-01T00:00:00Z"]);
     let import = ["snapshot", "import", "old.db", "--repository", "second"];
-    let newest = backup.json(&import)["manifest"]["id"].clone();
+    let newest = backup.run_json(&import)["manifest"]["id"].clone();
 
     let audit = |flags: &[&str]| {
-        codes(&backup.json(&[&["audit", "--max-age", "1h"], flags].concat())["findings"])
+        codes(&backup.run_json(&[&["audit", "--max-age", "1h"], flags].concat())["findings"])
     };
     assert_eq!(audit(&[]), ["snapshot.only_in_secondary"]);
     assert_eq!(audit(&["--repository", "primary"]), ["snapshot.stale"]);
 
-    let status = &backup.json(&["status", "--all-clusters"])["clusters"][0];
+    let status = &backup.run_json(&["status", "--all-clusters"])["clusters"][0];
     assert_eq!(status["newest"], newest);
     assert!(status["loss_seconds"].as_u64().unwrap() < 3600, "{status}");
 
     // Without an agent, `status` reads the repositories itself.
     let socket = format!("unix://{}", backup.path("absent.sock"));
-    let output = backup.run(&["status", "--agent", &socket]).ends_with(1);
+    let output = backup.run(&["status", "--agent", &socket]).assert_code(1);
     assert!(output.stderr.contains(&backup.path("second")), "{output:?}");
 }
 
@@ -156,7 +160,7 @@ mod timing {
     #[test]
     #[ignore = "extended: waits for a timeout"]
     fn unreachable_secondary_causes_one_short_wait_and_a_note() {
-        let (mut backup, _) = crate::place_with_snapshot(etcdr_tests::versions::newest());
+        let (mut backup, _) = crate::backup_with_snapshot(etcdr_tests::versions::newest());
         // This server accepts connections but never responds.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -168,20 +172,20 @@ mod timing {
             ("AWS_ALLOW_HTTP", "true"),
             ("AWS_EC2_METADATA_DISABLED", "true"),
         ] {
-            backup.set(name, value);
+            backup.set_env(name, value);
         }
         let config = json!({
             "repository": {"url": backup.repository},
             "repositories": [{"name": "second", "url": "s3://bucket/prefix"}],
         });
         fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
-        backup.unset("ETCDR_REPOSITORY");
+        backup.unset_env("ETCDR_REPOSITORY");
 
         // A dry run resolves two names: its source, and the newest state to compare with.
         let dry_run = |flags: &[&str]| {
             let started = Instant::now();
             let command = ["restore", "now", "--data-dir", "restored", "--dry-run", "-o", "json"];
-            let output = backup.run(&[&command, flags].concat()).ok();
+            let output = backup.run(&[&command, flags].concat()).assert_ok();
             (started.elapsed(), codes(&output.json()["notices"]))
         };
         let (primary_only, _) = dry_run(&["--repository", "primary"]);

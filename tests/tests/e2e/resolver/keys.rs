@@ -2,23 +2,23 @@
 
 use std::fs;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::process::finish;
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::process::run_to_exit;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 
-fn import_snapshot(backup: &Backup, flags: &[&str]) -> String {
-    let file = Source::of(versions::newest()).file.display().to_string();
+fn import_snapshot(backup: &BackupFixture, flags: &[&str]) -> String {
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let output = backup.run(&[&["snapshot", "import", &file, "--warnings-ok"], flags].concat());
-    output.ok().stdout_text().trim().to_owned()
+    output.assert_ok().stdout_text().trim().to_owned()
 }
 
 #[test]
 fn piped_key_works_in_commands_that_use_it_several_times() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     import_snapshot(&backup, &["--signing-key", "keys/signing.key"]);
     import_snapshot(&backup, &["--signing-key", "keys/signing.key"]);
-    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+    backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
 
     let dry_run = "restore latest~1 --data-dir restored --dry-run";
     let cases = [
@@ -34,7 +34,7 @@ fn piped_key_works_in_commands_that_use_it_several_times() {
         process.args(command.split(' '));
         let key = fs::read(backup.path(&format!("keys/{file}"))).unwrap();
 
-        let report = finish(&mut process, &key).ok().json();
+        let report = run_to_exit(&mut process, &key).assert_ok().json();
         let compares = command.starts_with("re");
         assert_eq!(report["comparison"].is_object(), compares, "{flag} in {command}: {report}");
     }
@@ -42,8 +42,8 @@ fn piped_key_works_in_commands_that_use_it_several_times() {
 
 #[test]
 fn data_that_its_listed_recipient_cannot_decrypt_is_corrupt() {
-    let backup = Backup::new();
-    let other_recipient = Backup::without_repository().recipient();
+    let backup = BackupFixture::new();
+    let other_recipient = BackupFixture::without_repository().recipient();
     let id = import_snapshot(&backup, &["--recipient", &other_recipient]);
     let commands = [
         "verify latest",
@@ -55,12 +55,12 @@ fn data_that_its_listed_recipient_cannot_decrypt_is_corrupt() {
 
     let assert_all_exit_with = |code| {
         for command in commands {
-            backup.run(&command.split(' ').collect::<Vec<_>>()).ends_with(code);
+            backup.run(&command.split(' ').collect::<Vec<_>>()).assert_code(code);
         }
     };
     assert_all_exit_with(12);
 
-    let path = backup.object(&format!("default/manifests/{id}.json"));
+    let path = backup.object_path(&format!("default/manifests/{id}.json"));
     let manifest = fs::read_to_string(&path).unwrap();
     assert!(manifest.contains(&other_recipient));
     fs::write(&path, manifest.replace(&other_recipient, &backup.recipient())).unwrap();

@@ -3,39 +3,40 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::{Backup, files_under};
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::{BackupFixture, files_under};
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-use crate::{boot, in_namespace};
+use crate::{boot_restored, run_in_namespace};
 
 /// A key that exists only in the data directory that the restore replaces.
 const OLD_KEY: &str = "/only/in/the/old/log";
 
 fn snapshot_file() -> String {
-    Source::of(versions::newest()).file.display().to_string()
+    SourceSnapshot::for_version(versions::newest()).file.display().to_string()
 }
 
 /// Creates a stopped member whose data contains [`OLD_KEY`].
-fn create_stopped_member(backup: &Backup, wal_dir: Option<&str>) -> MemberAt {
-    let mut member = MemberAt::new("m0", PathBuf::from(backup.path("d")));
+fn create_stopped_member(backup: &BackupFixture, wal_dir: Option<&str>) -> TestMember {
+    let mut member = TestMember::new("m0", PathBuf::from(backup.path("d")));
     member.wal_dir = wal_dir.map(|dir| PathBuf::from(backup.path(dir)));
-    let cluster = Cluster::boot(versions::newest(), vec![member.clone()], Extra::default());
+    let cluster =
+        Cluster::from_members(versions::newest(), vec![member.clone()], ClusterSettings::default());
     cluster.ctl(&["put", OLD_KEY, "1"]);
     drop(cluster);
     member
 }
 
 fn restore_over_member(
-    backup: &Backup,
-    member: &MemberAt,
+    backup: &BackupFixture,
+    member: &TestMember,
     extra_args: &[&str],
-) -> etcdr_tests::process::Said {
+) -> etcdr_tests::process::CommandOutput {
     let file = snapshot_file();
     let data_dir = member.data_dir.display().to_string();
-    let cluster = format!("m0={}", member.peer);
+    let cluster = format!("m0={}", member.peer_url);
     let args = ["restore", "--file", &file, "--name", "m0", "--data-dir", &data_dir];
     backup.run(&[&args[..], &["--initial-cluster", &cluster, "--replace"], extra_args].concat())
 }
@@ -44,24 +45,24 @@ fn restore_over_member(
 /// the keys of both.
 #[test]
 fn separate_wal_directory_blocks_the_restore_until_it_is_specified() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let member = create_stopped_member(&backup, Some("ssd"));
     let before = files_under(Path::new(&backup.path("")));
 
-    let output = restore_over_member(&backup, &member, &[]).ends_with(1);
+    let output = restore_over_member(&backup, &member, &[]).assert_code(1);
     output
-        .saying("--wal-dir")
-        .saying(wording("restore.old-wal"))
-        .saying(wording("restore.old-wal-safe"));
+        .assert_stderr("--wal-dir")
+        .assert_stderr(wording("restore.old-wal"))
+        .assert_stderr(wording("restore.old-wal-safe"));
     assert_eq!(files_under(Path::new(&backup.path(""))), before);
 
     // After the rejected restore, the member still starts with all its data.
-    let cluster = boot(versions::newest(), vec![member.clone()]);
+    let cluster = boot_restored(versions::newest(), vec![member.clone()]);
     assert!(cluster.ctl(&["get", OLD_KEY]).contains(OLD_KEY));
     drop(cluster);
 
-    restore_over_member(&backup, &member, &["--wal-dir", &backup.path("ssd")]).ok();
-    let cluster = boot(versions::newest(), vec![member]);
+    restore_over_member(&backup, &member, &["--wal-dir", &backup.path("ssd")]).assert_ok();
+    let cluster = boot_restored(versions::newest(), vec![member]);
     assert_eq!(cluster.ctl(&["get", OLD_KEY]), "");
     let keys = cluster.ctl(&["get", "", "--prefix", "--keys-only"]);
     assert!(!keys.trim().is_empty(), "the snapshot's keys are there");
@@ -73,14 +74,15 @@ fn separate_wal_directory_blocks_the_restore_until_it_is_specified() {
 /// The target is a new data directory, but a running etcd uses the given WAL directory.
 #[test]
 fn wal_directory_in_use_is_not_moved() {
-    let backup = Backup::without_repository();
-    let mut member = MemberAt::new("m0", PathBuf::from(backup.path("d")));
+    let backup = BackupFixture::without_repository();
+    let mut member = TestMember::new("m0", PathBuf::from(backup.path("d")));
     member.wal_dir = Some(PathBuf::from(backup.path("ssd")));
-    let cluster = Cluster::boot(versions::newest(), vec![member.clone()], Extra::default());
+    let cluster =
+        Cluster::from_members(versions::newest(), vec![member.clone()], ClusterSettings::default());
 
-    let other = MemberAt { data_dir: PathBuf::from(backup.path("other")), ..member };
+    let other = TestMember { data_dir: PathBuf::from(backup.path("other")), ..member };
     let output = restore_over_member(&backup, &other, &["--wal-dir", &backup.path("ssd")]);
-    output.ends_with(11).saying(wording("restore.target-in-use"));
+    output.assert_code(11).assert_stderr(wording("restore.target-in-use"));
     cluster.ctl(&["put", OLD_KEY, "2"]);
 }
 
@@ -108,9 +110,9 @@ const MOUNT_CASES: [MountCase; 9] = [
 ];
 
 /// Returns a shell script that sets up `mounts`, restores, starts etcd, and prints its keys.
-fn mount_and_restore_script(mounts: &str, member: &MemberAt, etcd_bin_dir: &str) -> String {
+fn mount_and_restore_script(mounts: &str, member: &TestMember, etcd_bin_dir: &str) -> String {
     let file = snapshot_file();
-    let peer = &member.peer;
+    let peer = &member.peer_url;
     let client = format!("http://127.0.0.1:{}", etcdr_tests::etcd::free_port());
     format!(
         "
@@ -147,15 +149,17 @@ fn mount_and_restore_script(mounts: &str, member: &MemberAt, etcd_bin_dir: &str)
 fn restore_keeps_mounts_and_the_original_etcd_command_works() {
     let version = versions::newest();
     for (name, mounts, is_rejected) in MOUNT_CASES {
-        let backup = Backup::without_repository();
+        let backup = BackupFixture::without_repository();
         let member = create_stopped_member(&backup, None);
         let script = mount_and_restore_script(mounts, &member, &version.dir.display().to_string());
-        let Some(output) = in_namespace(&backup, &script) else { return };
+        let Some(output) = run_in_namespace(&backup, &script) else { return };
 
         let stdout = output.stdout_text();
         if is_rejected {
-            let output = output.ends_with(1);
-            output.saying(wording("restore.mount-point")).saying(wording("restore.unmount"));
+            let output = output.assert_code(1);
+            output
+                .assert_stderr(wording("restore.mount-point"))
+                .assert_stderr(wording("restore.unmount"));
         } else {
             assert_eq!(output.code, 0, "{name}: {} {stdout}", output.stderr);
             assert!(stdout.contains("/registry/"), "{name}: {stdout}");
@@ -168,9 +172,9 @@ fn restore_keeps_mounts_and_the_original_etcd_command_works() {
 /// when complete.
 #[test]
 fn files_are_written_without_proc() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let script = "mount -t tmpfs none /proc || exit 99; \"$1\" keygen --dir made";
-    let Some(output) = in_namespace(&backup, script) else { return };
+    let Some(output) = run_in_namespace(&backup, script) else { return };
     assert_eq!(output.code, 0, "{}", output.stderr);
 
     let files = files_under(Path::new(&backup.path("made")));

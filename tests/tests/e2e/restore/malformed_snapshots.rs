@@ -7,16 +7,19 @@ use std::ops::ControlFlow;
 use etcdr_restore_engine::bolt::{Db, writer::Writer};
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::Revision;
-use etcdr_tests::backup::Backup;
-use etcdr_tests::oracle::State;
-use etcdr_tests::process::{command, finish};
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::oracle::ClusterContents;
+use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
 use sha2::{Digest as _, Sha256};
 
-use crate::{assert_nothing_restored, boot, hash_of, one_member, restore, try_restore};
+use crate::{
+    assert_nothing_restored, boot_restored, one_member_layout, reported_hash_kv, restore,
+    try_restore,
+};
 
 /// The contents of a database: a map from each bucket name to that bucket's keys and values.
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -24,8 +27,8 @@ type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 /// Writes a copy of the source's snapshot with `change` applied and a valid checksum, and returns
 /// its path.
 fn write_modified_snapshot(
-    backup: &Backup,
-    source: &Source,
+    backup: &BackupFixture,
+    source: &SourceSnapshot,
     change: impl Fn(&mut Buckets),
 ) -> String {
     let db = Db::open(source.bytes()).unwrap();
@@ -62,41 +65,41 @@ fn put_record(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
 }
 
 /// Returns a key of the source that is attached to a lease, as a string for etcdctl.
-fn leased_key(source: &Source) -> String {
+fn leased_key(source: &SourceSnapshot) -> String {
     let has_lease =
         |row: &&serde_json::Value| row["lease"].as_i64().is_some_and(|lease| lease != 0);
-    let row = source.state.keys.values().find(has_lease).expect("a key with a lease");
+    let row = source.contents.keys.values().find(has_lease).expect("a key with a lease");
     String::from_utf8(super::rebuild::decode_base64(row["key"].as_str().unwrap())).unwrap()
 }
 
 /// Another tool's restore can leave keys whose lease is missing. Writing to such a key crashes
 /// etcd, so etcdr recreates the lease.
 fn keys_with_a_missing_lease_do_not_crash_the_cluster(version: &EtcdVersion) {
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let key = leased_key(&source);
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let file = write_modified_snapshot(&backup, &source, |buckets| {
         drop(buckets.remove(b"lease".as_slice()));
     });
     let put_args = ["put", "--ignore-lease", &key, "after"];
 
     for (index, mode_args) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
-        let mut members = one_member(&backup);
+        let mut members = one_member_layout(&backup);
         members[0].data_dir = backup.path(&format!("restored-{index}/m0")).into();
         let extra_args = [&["--bump-revision", "0"], mode_args].concat();
         let receipt = restore(&backup, &["--file", &file], &members, &extra_args);
-        assert_eq!(hash_of(&receipt), source.hash, "the rows themselves are untouched");
+        assert_eq!(reported_hash_kv(&receipt), source.hash_kv, "the rows themselves are untouched");
         let added_leases = &receipt["dangling_leases"];
         assert!(added_leases["count"].as_u64().unwrap() >= 1, "{receipt}");
 
-        let restored = boot(version, members);
-        assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
+        let restored = boot_restored(version, members);
+        assert_eq!(restored.hash_kv(source.workload.revision), [source.hash_kv]);
         restored.ctl(&put_args);
         assert!(restored.ctl(&["get", &key]).contains("after"));
 
         let ttl = added_leases["ttl_seconds"].as_i64().unwrap();
         let id = added_leases["ids"][0].as_str().unwrap();
-        let lease = restored.ask(&["lease", "timetolive", id]);
+        let lease = restored.ctl_json(&["lease", "timetolive", id]);
         assert_eq!(lease["granted-ttl"].as_i64(), Some(ttl), "{lease}");
     }
 }
@@ -106,21 +109,21 @@ test_each_version!(keys_with_a_missing_lease_do_not_crash_the_cluster);
 #[test]
 fn keys_with_a_missing_lease_crash_a_cluster_restored_by_etcdutl() {
     let version = versions::newest();
-    let source = Source::of(version);
-    let backup = Backup::without_repository();
+    let source = SourceSnapshot::for_version(version);
+    let backup = BackupFixture::without_repository();
     let file = write_modified_snapshot(&backup, &source, |buckets| {
         drop(buckets.remove(b"lease".as_slice()));
     });
 
-    let members = one_member(&backup);
-    let mut tool = command(version.restorer());
+    let members = one_member_layout(&backup);
+    let mut tool = command(version.restore_tool());
     tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", "m0"]);
     tool.arg("--data-dir").arg(&members[0].data_dir);
     tool.args(["--initial-cluster", &etcdr_tests::etcd::initial_cluster(&members)]);
-    tool.args(["--initial-advertise-peer-urls", &members[0].peer]);
-    finish(&mut tool, &[]).ok();
+    tool.args(["--initial-advertise-peer-urls", &members[0].peer_url]);
+    run_to_exit(&mut tool, &[]).assert_ok();
 
-    let restored = boot(version, members);
+    let restored = boot_restored(version, members);
     let key = leased_key(&source);
     let output = restored.ctl_at(
         restored.endpoint(),
@@ -131,9 +134,9 @@ fn keys_with_a_missing_lease_crash_a_cluster_restored_by_etcdutl() {
 }
 
 fn compact_revision_above_all_records_determines_the_revision(version: &EtcdVersion) {
-    let source = Source::of(version);
-    let backup = Backup::without_repository();
-    let compact_revision = source.load.revision + 5;
+    let source = SourceSnapshot::for_version(version);
+    let backup = BackupFixture::without_repository();
+    let compact_revision = source.workload.revision + 5;
     let marker = RowKey::put(Revision(compact_revision), 0).encode();
     let file = write_modified_snapshot(&backup, &source, |buckets| {
         put_record(buckets, b"meta", b"finishedCompactRev", &marker);
@@ -147,24 +150,24 @@ fn compact_revision_above_all_records_determines_the_revision(version: &EtcdVers
         (&["--rebuild"], compact_revision + 1_000_000_000),
     ];
     for (index, (extra_args, expected)) in cases.into_iter().enumerate() {
-        let mut members = one_member(&backup);
+        let mut members = one_member_layout(&backup);
         members[0].data_dir = backup.path(&format!("restored-{index}/m0")).into();
         let receipt = restore(&backup, &["--file", &file], &members, extra_args);
         assert_eq!(receipt["plan"]["revision"], compact_revision, "{extra_args:?}");
 
-        let restored = boot(version, members);
+        let restored = boot_restored(version, members);
         assert_eq!(restored.revision(), expected, "{version:?} {extra_args:?}");
         restored.ctl(&["put", "/after", "x"]);
         assert_eq!(restored.revision(), expected + 1);
-        let keys = State::of(&restored).keys.len();
-        assert_eq!(keys, source.state.keys.len() + 1, "{version:?} {extra_args:?}");
+        let keys = ClusterContents::read(&restored).keys.len();
+        assert_eq!(keys, source.contents.keys.len() + 1, "{version:?} {extra_args:?}");
     }
 }
 test_each_version!(compact_revision_above_all_records_determines_the_revision);
 
 fn newer_storage_version_is_converted_for_every_target_version(version: &EtcdVersion) {
-    let source = Source::of(version);
-    let backup = Backup::without_repository();
+    let source = SourceSnapshot::for_version(version);
+    let backup = BackupFixture::without_repository();
     let file = write_modified_snapshot(&backup, &source, |buckets| {
         put_record(buckets, b"meta", b"storageVersion", b"3.7.0");
         put_record(buckets, b"cluster", b"clusterVersion", b"3.7.0");
@@ -173,7 +176,7 @@ fn newer_storage_version_is_converted_for_every_target_version(version: &EtcdVer
     });
 
     for (index, mode_args) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
-        let mut members = one_member(&backup);
+        let mut members = one_member_layout(&backup);
         members[0].data_dir = backup.path(&format!("restored-{index}/m0")).into();
         let minor = version.minor();
         let extra_args =
@@ -186,9 +189,9 @@ fn newer_storage_version_is_converted_for_every_target_version(version: &EtcdVer
             "{steps}"
         );
 
-        let restored = boot(version, members);
-        assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
-        source.state.assert_same(&State::of(&restored));
+        let restored = boot_restored(version, members);
+        assert_eq!(restored.hash_kv(source.workload.revision), [source.hash_kv]);
+        source.contents.assert_same(&ClusterContents::read(&restored));
         restored.ctl(&["put", "/after", "x"]);
     }
 }
@@ -196,8 +199,8 @@ test_each_version!(newer_storage_version_is_converted_for_every_target_version);
 
 #[test]
 fn unknown_etcd_version_is_rejected_with_advice_to_downgrade() {
-    let source = Source::of(versions::newest());
-    let backup = Backup::without_repository();
+    let source = SourceSnapshot::for_version(versions::newest());
+    let backup = BackupFixture::without_repository();
 
     for (bucket, key) in [(&b"meta"[..], &b"storageVersion"[..]), (b"cluster", b"clusterVersion")] {
         for future_version in ["3.8.0", "4.0.0"] {
@@ -205,9 +208,13 @@ fn unknown_etcd_version_is_rejected_with_advice_to_downgrade() {
                 put_record(buckets, bucket, key, future_version.as_bytes());
             });
             for mode_args in [&[][..], &["--rebuild"]] {
-                let output =
-                    try_restore(&backup, &["--file", &file], &one_member(&backup), mode_args);
-                let output = output.ends_with(1).saying(future_version);
+                let output = try_restore(
+                    &backup,
+                    &["--file", &file],
+                    &one_member_layout(&backup),
+                    mode_args,
+                );
+                let output = output.assert_code(1).assert_stderr(future_version);
                 assert!(output.stderr.contains("downgrade"), "{}", output.stderr);
                 assert_nothing_restored(&backup);
             }

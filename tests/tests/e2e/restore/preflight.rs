@@ -3,27 +3,30 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::{Backup, files_under};
+use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::source::Source;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 
-use crate::{assert_nothing_restored, boot, one_member, restore, three_members, try_restore};
+use crate::{
+    assert_nothing_restored, boot_restored, one_member_layout, restore, three_member_layout,
+    try_restore,
+};
 
 fn snapshot_file() -> String {
-    Source::of(versions::newest()).file.display().to_string()
+    SourceSnapshot::for_version(versions::newest()).file.display().to_string()
 }
 
 #[test]
 fn existing_data_directory_is_rejected_or_moved_aside_with_replace() {
     let version = versions::newest();
-    let backup = Backup::without_repository();
-    let members = one_member(&backup);
+    let backup = BackupFixture::without_repository();
+    let members = one_member_layout(&backup);
     let target = members[0].data_dir.clone();
     std::fs::create_dir_all(target.join("member/snap")).unwrap();
     std::fs::write(target.join("member/snap/db"), "the only copy").unwrap();
 
-    let output = try_restore(&backup, &["--file", &snapshot_file()], &members, &[]).ends_with(1);
+    let output = try_restore(&backup, &["--file", &snapshot_file()], &members, &[]).assert_code(1);
     assert!(output.stderr.contains("--replace"), "{}", output.stderr);
     assert_eq!(files_under(target.parent().unwrap()), ["m0/member/snap/db"]);
 
@@ -32,17 +35,20 @@ fn existing_data_directory_is_rejected_or_moved_aside_with_replace() {
     assert_eq!(moved["from"], target.display().to_string());
     let moved_to = PathBuf::from(moved["to"].as_str().unwrap());
     assert_eq!(std::fs::read_to_string(moved_to.join("member/snap/db")).unwrap(), "the only copy");
-    boot(version, members).ctl(&["put", "a", "b"]);
+    boot_restored(version, members).ctl(&["put", "a", "b"]);
 }
 
 /// Moving the data directory of a running etcd would lose all its later writes.
 #[test]
 fn data_directory_of_a_running_member_is_not_moved() {
-    let backup = Backup::without_repository();
-    let members = one_member(&backup);
+    let backup = BackupFixture::without_repository();
+    let members = one_member_layout(&backup);
     let dir = members[0].data_dir.parent().unwrap().to_owned();
-    let cluster =
-        Cluster::boot(versions::newest(), members.clone(), etcdr_tests::etcd::Extra::default());
+    let cluster = Cluster::from_members(
+        versions::newest(),
+        members.clone(),
+        etcdr_tests::etcd::ClusterSettings::default(),
+    );
     cluster.ctl(&["put", "a", "b"]);
 
     let output = try_restore(&backup, &["--file", &snapshot_file()], &members, &["--replace"]);
@@ -56,7 +62,7 @@ fn data_directory_of_a_running_member_is_not_moved() {
 
 #[test]
 fn invalid_initial_clusters_are_rejected() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let members_dir = backup.path("restored");
     let cases = [
         ("a=http://127.0.0.1:1,a=http://127.0.0.1:2,a=nonsense", "nonsense"),
@@ -79,7 +85,7 @@ fn invalid_initial_clusters_are_rejected() {
             "--initial-cluster",
             cluster,
         ];
-        backup.run(&args).ends_with(2).saying(expected_error);
+        backup.run(&args).assert_code(2).assert_stderr(expected_error);
         assert_nothing_restored(&backup);
     }
 
@@ -94,31 +100,40 @@ fn invalid_initial_clusters_are_rejected() {
         "a=http://127.0.0.1:1",
     ];
 
-    backup.run(&[&single_member_args[..], &["--name", "b"]].concat()).ends_with(2).saying("b");
+    backup
+        .run(&[&single_member_args[..], &["--name", "b"]].concat())
+        .assert_code(2)
+        .assert_stderr("b");
     let advertise = ["--name", "a", "--initial-advertise-peer-urls", "http://127.0.0.1:2"];
-    backup.run(&[&single_member_args[..], &advertise].concat()).ends_with(2).saying("advertise");
+    backup
+        .run(&[&single_member_args[..], &advertise].concat())
+        .assert_code(2)
+        .assert_stderr("advertise");
     let bump = ["--name", "a", "--bump-revision", "100"];
-    backup.run(&[&single_member_args[..], &bump].concat()).ends_with(2).saying("mark-compacted");
+    backup
+        .run(&[&single_member_args[..], &bump].concat())
+        .assert_code(2)
+        .assert_stderr("mark-compacted");
     backup
         .run(&[&single_member_args[..], &["--name", "a", "--bump-revision", "-1"]].concat())
-        .ends_with(2);
+        .assert_code(2);
     assert_nothing_restored(&backup);
 }
 
 #[test]
 fn even_number_of_members_works_with_a_warning() {
-    let backup = Backup::without_repository();
-    let mut members = three_members(&backup);
+    let backup = BackupFixture::without_repository();
+    let mut members = three_member_layout(&backup);
     members.truncate(2);
 
     let output = try_restore(&backup, &["--file", &snapshot_file()], &members, &[]);
-    output.ends_with(3).with_notice("restore.even_members");
-    boot(versions::newest(), members).ctl(&["put", "a", "b"]);
+    output.assert_code(3).assert_notice("restore.even_members");
+    boot_restored(versions::newest(), members).ctl(&["put", "a", "b"]);
 }
 
 #[test]
 fn dry_run_prints_the_plan_and_writes_nothing() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let args = ["--file", &snapshot_file()];
     let plan = restore_plan(&backup, &args);
     assert_eq!(plan["schema"], "etcdr/restore-plan/v1");
@@ -128,23 +143,24 @@ fn dry_run_prints_the_plan_and_writes_nothing() {
 
     // A dry run also reports an existing target, and still prints the plan.
     std::fs::create_dir_all(backup.path("restored/m0/member")).unwrap();
-    let output = try_restore(&backup, &args, &one_member(&backup), &["--dry-run"]);
-    let output = output.ends_with(1).saying("--replace");
+    let output = try_restore(&backup, &args, &one_member_layout(&backup), &["--dry-run"]);
+    let output = output.assert_code(1).assert_stderr("--replace");
     assert_eq!(output.json()["schema"], "etcdr/restore-plan/v1");
 
-    let output = try_restore(&backup, &args, &one_member(&backup), &["--dry-run", "--replace"]);
+    let output =
+        try_restore(&backup, &args, &one_member_layout(&backup), &["--dry-run", "--replace"]);
     assert_eq!(output.code, 0, "{output:?}");
 }
 
-fn restore_plan(backup: &Backup, source: &[&str]) -> serde_json::Value {
-    restore(backup, source, &one_member(backup), &["--dry-run"])
+fn restore_plan(backup: &BackupFixture, source: &[&str]) -> serde_json::Value {
+    restore(backup, source, &one_member_layout(backup), &["--dry-run"])
 }
 
 #[test]
 fn restored_files_are_private_and_a_receipt_is_written_next_to_them() {
     use std::os::unix::fs::PermissionsExt as _;
-    let backup = Backup::without_repository();
-    let members = one_member(&backup);
+    let backup = BackupFixture::without_repository();
+    let members = one_member_layout(&backup);
     let target = &members[0].data_dir;
     let receipt = restore(&backup, &["--file", &snapshot_file()], &members, &[]);
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
-use etcdr_tests::oracle::{State, keys_at};
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
+use etcdr_tests::oracle::{ClusterContents, keys_at};
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::{wording, wording_with};
@@ -15,7 +15,8 @@ use etcdr_tests::{versions, workload};
 use serde_json::Value;
 
 use crate::{
-    assert_nothing_restored, boot, hash_of, one_member, restore, three_members, try_restore,
+    assert_nothing_restored, boot_restored, one_member_layout, reported_hash_kv, restore,
+    three_member_layout, try_restore,
 };
 
 /// Decodes a key from the Base64 that etcdctl uses in JSON output.
@@ -38,12 +39,12 @@ pub(crate) fn decode_base64(text: &str) -> Vec<u8> {
 
 /// Returns a single member whose data directory is under `name`, so that a test can restore
 /// repeatedly.
-fn single_member_in(backup: &Backup, name: &str) -> Vec<MemberAt> {
-    vec![MemberAt::new("m0", PathBuf::from(backup.path(&format!("{name}/m0"))))]
+fn single_member_in(backup: &BackupFixture, name: &str) -> Vec<TestMember> {
+    vec![TestMember::new("m0", PathBuf::from(backup.path(&format!("{name}/m0"))))]
 }
 
 /// Returns a copy of `state` with only the keys for which `keeps` returns `true`.
-fn filter_keys(state: &State, keeps: impl Fn(&[u8], &Value) -> bool) -> State {
+fn filter_keys(state: &ClusterContents, keeps: impl Fn(&[u8], &Value) -> bool) -> ClusterContents {
     let mut filtered = state.clone();
     filtered.keys.retain(|key, row| keeps(&decode_base64(key), row));
     for lease in filtered.leases.values_mut() {
@@ -61,33 +62,34 @@ fn has_lease(row: &Value) -> bool {
 #[ignore = "extended: slow"]
 fn rebuilt_three_member_cluster_matches_the_saved_cluster() {
     for version in versions::versions() {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let mut cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
         let load = workload::write(&cluster, 11, 16);
-        let revisions = [load.compacted, (load.compacted + load.revision) / 2, load.revision - 1];
+        let revisions =
+            [load.compact_revision, (load.compact_revision + load.revision) / 2, load.revision - 1];
         let history: Vec<_> = revisions.map(|revision| keys_at(&cluster, Some(revision))).into();
         workload::enable_auth(&mut cluster);
-        let before = State::of(&cluster);
+        let before = ClusterContents::read(&cluster);
         let live_hash = cluster.hash_kv(load.revision)[0];
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
         backup.save();
         drop(cluster);
 
-        let members = three_members(&backup);
+        let members = three_member_layout(&backup);
         let receipt =
             restore(&backup, &["latest"], &members, &["--bump-revision", "0", "--rebuild"]);
-        assert_eq!(hash_of(&receipt), live_hash, "computed offline");
+        assert_eq!(reported_hash_kv(&receipt), live_hash, "computed offline");
         let rebuilt = &receipt["rebuilt"];
         assert_eq!(rebuilt["rows_read"], rebuilt["rows_kept"]);
         assert!(rebuilt["bytes"].as_u64() < rebuilt["source_bytes"].as_u64(), "{rebuilt}");
         let read_database =
-            |member: &MemberAt| std::fs::read(member.data_dir.join("member/snap/db")).unwrap();
+            |member: &TestMember| std::fs::read(member.data_dir.join("member/snap/db")).unwrap();
         assert!(members.iter().all(|member| read_database(member) == read_database(&members[0])));
 
-        let mut restored = boot(version, members);
+        let mut restored = boot_restored(version, members);
         restored.login("root:root-password");
         assert_eq!(restored.hash_kv(load.revision), [live_hash; 3], "asked of each member");
-        before.assert_same(&State::of(&restored));
+        before.assert_same(&ClusterContents::read(&restored));
         for (revision, keys) in revisions.into_iter().zip(&history) {
             assert_eq!(&keys_at(&restored, Some(revision)), keys, "history at {revision}");
         }
@@ -103,9 +105,9 @@ fn rebuilt_three_member_cluster_matches_the_saved_cluster() {
             (&2.into(), &2.into())
         );
 
-        let unauthenticated = boot(version, members);
+        let unauthenticated = boot_restored(version, members);
         assert_eq!(unauthenticated.hash_kv(load.revision), [live_hash]);
-        let after = State::of(&unauthenticated);
+        let after = ClusterContents::read(&unauthenticated);
         assert_eq!(
             (&after.keys, &after.leases, after.auth.len()),
             (&before.keys, &before.leases, 0)
@@ -120,9 +122,9 @@ fn rebuilt_three_member_cluster_matches_the_saved_cluster() {
 }
 
 fn prefix_filters_select_the_restored_keys(version: &EtcdVersion) {
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let file = source.file.display().to_string();
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
 
     let has_any_prefix = |key: &[u8], prefixes: &[&str]| {
         prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
@@ -135,8 +137,8 @@ fn prefix_filters_select_the_restored_keys(version: &EtcdVersion) {
 
     let unfiltered = single_member_in(&backup, "whole");
     restore(&backup, &["--file", &file], &unfiltered, &["--bump-revision", "0"]);
-    let unfiltered = boot(version, unfiltered);
-    let middle = (source.load.compacted + source.load.revision) / 2;
+    let unfiltered = boot_restored(version, unfiltered);
+    let middle = (source.workload.compact_revision + source.workload.revision) / 2;
     let keys_at_middle = keys_at(&unfiltered, Some(middle));
 
     for (name, flags, keeps) in [
@@ -153,8 +155,8 @@ fn prefix_filters_select_the_restored_keys(version: &EtcdVersion) {
             let extra_args = [&flags[..], bump].concat();
             let receipt = restore(&backup, &["--file", &file], &members, &extra_args);
 
-            let expected = filter_keys(&source.state, |key, _| keeps(key));
-            assert!(!expected.keys.is_empty() && expected.keys.len() < source.state.keys.len());
+            let expected = filter_keys(&source.contents, |key, _| keeps(key));
+            assert!(!expected.keys.is_empty() && expected.keys.len() < source.contents.keys.len());
             assert_eq!(receipt["live_keys"], expected.keys.len());
             let dropped: u64 = receipt["rebuilt"]["dropped"]
                 .as_array()
@@ -164,15 +166,16 @@ fn prefix_filters_select_the_restored_keys(version: &EtcdVersion) {
                 .sum();
             assert_eq!(
                 dropped,
-                (source.state.keys.len() - expected.keys.len()) as u64,
+                (source.contents.keys.len() - expected.keys.len()) as u64,
                 "{receipt}"
             );
 
-            let restored = boot(version, members);
-            let revision = receipt["plan"]["bump"]["to"].as_i64().unwrap_or(source.load.revision);
+            let restored = boot_restored(version, members);
+            let revision =
+                receipt["plan"]["bump"]["to"].as_i64().unwrap_or(source.workload.revision);
             assert_eq!(restored.revision(), revision, "{version:?} {extra_args:?}");
-            assert_eq!(restored.hash_kv(0), [hash_of(&receipt)]);
-            expected.assert_same(&State::of(&restored));
+            assert_eq!(restored.hash_kv(0), [reported_hash_kv(&receipt)]);
+            expected.assert_same(&ClusterContents::read(&restored));
             if !bump.is_empty() {
                 let mut history = keys_at_middle.clone();
                 history.retain(|key, _| keeps(&decode_base64(key)));
@@ -187,24 +190,27 @@ test_each_version!(prefix_filters_select_the_restored_keys);
 
 /// `--history current` gives the same result as an etcd compaction at the current revision.
 fn current_history_matches_a_compaction(version: &EtcdVersion) {
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let file = source.file.display().to_string();
-    let backup = Backup::without_repository();
-    let revision = source.load.revision;
+    let backup = BackupFixture::without_repository();
+    let revision = source.workload.revision;
     let [all_history, current_only] = ["all", "current"].map(|history| {
         let members = single_member_in(&backup, history);
         let extra_args = ["--bump-revision", "0", "--history", history];
         let receipt = restore(&backup, &["--file", &file], &members, &extra_args);
-        assert_eq!(receipt["live_keys"], source.state.keys.len());
-        boot(version, members)
+        assert_eq!(receipt["live_keys"], source.contents.keys.len());
+        boot_restored(version, members)
     });
 
     all_history.ctl(&["compaction", "--physical", &revision.to_string()]);
     for cluster in [&all_history, &current_only] {
         assert_eq!(cluster.revision(), revision, "{version:?}");
-        source.state.assert_same(&State::of(cluster));
+        source.contents.assert_same(&ClusterContents::read(cluster));
         let get_old_revision = ["get", "x", "--rev", &(revision - 1).to_string()];
-        cluster.ctl_at(cluster.endpoint(), &get_old_revision).ends_with(1).saying("compacted");
+        cluster
+            .ctl_at(cluster.endpoint(), &get_old_revision)
+            .assert_code(1)
+            .assert_stderr("compacted");
         cluster.ctl(&["put", "/after", "x"]);
     }
     assert_eq!(
@@ -216,60 +222,60 @@ fn current_history_matches_a_compaction(version: &EtcdVersion) {
     // The same holds with the default revision bump.
     let members = single_member_in(&backup, "raised");
     let receipt = restore(&backup, &["--file", &file], &members, &["--history", "current"]);
-    let bumped = boot(version, members);
-    assert_eq!(bumped.hash_kv(0), [hash_of(&receipt)]);
-    source.state.assert_same(&State::of(&bumped));
+    let bumped = boot_restored(version, members);
+    assert_eq!(bumped.hash_kv(0), [reported_hash_kv(&receipt)]);
+    source.contents.assert_same(&ClusterContents::read(&bumped));
 }
 test_each_version!(current_history_matches_a_compaction);
 
 fn leases_are_dropped_with_or_without_their_keys(version: &EtcdVersion) {
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let file = source.file.display().to_string();
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let restore_with = |name: &str, flags: &[&str]| {
         let members = single_member_in(&backup, name);
         let extra_args = [&["--bump-revision", "0"], flags].concat();
         let receipt = restore(&backup, &["--file", &file], &members, &extra_args);
-        let cluster = boot(version, members);
-        assert_eq!(cluster.hash_kv(0), [hash_of(&receipt)]);
-        (receipt, State::of(&cluster), cluster)
+        let cluster = boot_restored(version, members);
+        assert_eq!(cluster.hash_kv(0), [reported_hash_kv(&receipt)]);
+        (receipt, ClusterContents::read(&cluster), cluster)
     };
 
     let (receipt, detached, cluster) = restore_with("detached", &["--drop-leases"]);
-    let mut expected = source.state.clone();
+    let mut expected = source.contents.clone();
     for row in expected.keys.values_mut() {
         row.as_object_mut().unwrap().remove("lease");
     }
     expected.leases = BTreeMap::new();
     expected.assert_same(&detached);
-    assert_ne!(hash_of(&receipt), source.hash);
+    assert_ne!(reported_hash_kv(&receipt), source.hash_kv);
     assert!(receipt["plan"]["notes"].to_string().contains("HashKV"));
     cluster.ctl(&["put", "--ignore-lease", &find_key(&source, has_lease), "x"]);
 
     let (receipt, state, _cluster) =
         restore_with("expired", &["--drop-expired", "--taken-at", "2020-01-01T00:00:00Z"]);
-    let mut expected = filter_keys(&source.state, |_, row| !has_lease(row));
+    let mut expected = filter_keys(&source.contents, |_, row| !has_lease(row));
     expected.leases = BTreeMap::new();
     expected.assert_same(&state);
-    assert_eq!(receipt["rebuilt"]["leases_dropped"], source.state.leases.len());
+    assert_eq!(receipt["rebuilt"]["leases_dropped"], source.contents.leases.len());
 
     // Leases that have not expired are kept.
     let future_time = "2099-01-01T00:00:00Z";
     let (receipt, state, _cluster) =
         restore_with("fresh", &["--drop-expired", "--taken-at", future_time]);
-    source.state.assert_same(&state);
-    assert_eq!(hash_of(&receipt), source.hash);
+    source.contents.assert_same(&state);
+    assert_eq!(reported_hash_kv(&receipt), source.hash_kv);
 }
 test_each_version!(leases_are_dropped_with_or_without_their_keys);
 
 /// Returns the first key of the source whose record matches `predicate`.
-fn find_key(source: &Source, predicate: impl Fn(&Value) -> bool) -> String {
-    let row = source.state.keys.values().find(|row| predicate(row)).unwrap();
+fn find_key(source: &SourceSnapshot, predicate: impl Fn(&Value) -> bool) -> String {
+    let row = source.contents.keys.values().find(|row| predicate(row)).unwrap();
     String::from_utf8(decode_base64(row["key"].as_str().unwrap())).unwrap()
 }
 
 fn kubernetes_restore_drops_api_server_leases_and_prints_a_checklist(version: &EtcdVersion) {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
 
     let grant = |seconds: &str| {
@@ -298,20 +304,20 @@ fn kubernetes_restore_drops_api_server_leases_and_prints_a_checklist(version: &E
         cluster.ctl(&["put", key, value]);
     }
 
-    let before = State::of(&cluster);
-    backup.watch(&cluster);
+    let before = ClusterContents::read(&cluster);
+    backup.use_cluster(&cluster);
     backup.save();
     drop(cluster);
 
-    let members = one_member(&backup);
+    let members = one_member_layout(&backup);
     let receipt = restore(&backup, &["latest"], &members, &["--kubernetes"]);
     let dropped_prefixes: [&[u8]; 2] = [b"/registry/masterleases/", b"/registry/peerserverleases/"];
     let mut expected = filter_keys(&before, |key, _| {
         !dropped_prefixes.iter().any(|prefix| key.starts_with(prefix))
     });
     expected.leases.remove(&api_server_lease);
-    let restored = boot(version, members);
-    expected.assert_same(&State::of(&restored));
+    let restored = boot_restored(version, members);
+    expected.assert_same(&ClusterContents::read(&restored));
 
     assert_eq!(receipt["kubernetes"]["encryption_keys"][0]["key"], "key7");
     let checklist_items = receipt["plan"]["checklist"].as_array().unwrap();
@@ -341,11 +347,13 @@ test_each_version!(kubernetes_restore_drops_api_server_leases_and_prints_a_check
 #[test]
 fn alarms_are_cleared_unless_keep_alarms_is_set() {
     let version = versions::newest();
-    let backup = Backup::without_repository();
-    let quota =
-        Extra { server_args: vec!["--quota-backend-bytes=200000".into()], ..Extra::default() };
+    let backup = BackupFixture::without_repository();
+    let quota = ClusterSettings {
+        server_args: vec!["--quota-backend-bytes=200000".into()],
+        ..ClusterSettings::default()
+    };
     let dir = PathBuf::from(backup.path("live"));
-    let cluster = Cluster::new_with(version, 1, &dir, quota);
+    let cluster = Cluster::with_settings(version, 1, &dir, quota);
 
     let value = "x".repeat(100_000);
     while cluster.ctl_at(cluster.endpoint(), &["put", "/fill", &value]).code == 0 {}
@@ -358,11 +366,11 @@ fn alarms_are_cleared_unless_keep_alarms_is_set() {
         let members = single_member_in(&backup, &format!("cleared-{}", mode_args.len()));
         let receipt = restore(&backup, &["--file", &file], &members, mode_args);
         assert!(receipt["changes"].to_string().contains(wording("restore.alarms-cleared")));
-        boot(version, members).ctl(&["put", "/after", "x"]);
+        boot_restored(version, members).ctl(&["put", "/after", "x"]);
 
         let members = single_member_in(&backup, &format!("kept-{}", mode_args.len()));
         restore(&backup, &["--file", &file], &members, &[mode_args, &["--keep-alarms"]].concat());
-        let with_alarm = boot(version, members);
+        let with_alarm = boot_restored(version, members);
         assert!(with_alarm.ctl(&["alarm", "list"]).contains("NOSPACE"));
         assert_ne!(with_alarm.ctl_at(with_alarm.endpoint(), &["put", "/after", "x"]).code, 0);
         with_alarm.ctl(&["alarm", "disarm"]);
@@ -372,10 +380,10 @@ fn alarms_are_cleared_unless_keep_alarms_is_set() {
 
 #[test]
 fn invalid_flags_are_rejected_before_anything_is_read() {
-    let backup = Backup::new();
-    let source = Source::of(versions::newest());
+    let backup = BackupFixture::new();
+    let source = SourceSnapshot::for_version(versions::newest());
     let file = source.file.display().to_string();
-    backup.run(&["snapshot", "import", &file]).ok();
+    backup.run(&["snapshot", "import", &file]).assert_ok();
 
     let cases: [(&[&str], &str); 14] = [
         (&["--exclude-prefix", "/a", "--only-prefix", "/b"], "cannot be used with"),
@@ -403,8 +411,8 @@ fn invalid_flags_are_rejected_before_anything_is_read() {
             if source == ["latest"] && flags == ["--drop-expired"] {
                 continue;
             }
-            let output = try_restore(&backup, source, &one_member(&backup), flags);
-            let output = output.ends_with(2);
+            let output = try_restore(&backup, source, &one_member_layout(&backup), flags);
+            let output = output.assert_code(2);
             assert!(output.stderr.contains(expected_text), "{flags:?}: {}", output.stderr);
             assert_nothing_restored(&backup);
         }
@@ -414,25 +422,25 @@ fn invalid_flags_are_rejected_before_anything_is_read() {
 #[test]
 fn rebuild_gives_the_same_result_for_every_kind_of_source() {
     let version = versions::newest();
-    let source = Source::of(version);
-    let backup = Backup::new();
-    let [file, raw] = [&source.file, &source.raw].map(|path| path.display().to_string());
+    let source = SourceSnapshot::for_version(version);
+    let backup = BackupFixture::new();
+    let [file, raw] = [&source.file, &source.raw_db].map(|path| path.display().to_string());
     let archive = backup.path("a.tar.gz");
     let dir = source.file.parent().unwrap().display().to_string();
     let mut tar = etcdr_tests::process::command("tar");
     tar.args(["-czf", &archive, "-C", &dir, "snapshot.db"]);
-    etcdr_tests::process::finish(&mut tar, &[]).ok();
-    backup.run(&["snapshot", "import", &file]).ok();
+    etcdr_tests::process::run_to_exit(&mut tar, &[]).assert_ok();
+    backup.run(&["snapshot", "import", &file]).assert_ok();
 
     let mut databases = Vec::new();
     for (index, source_args) in
         [&["--file", &file][..], &["--file", &archive], &["latest"]].into_iter().enumerate()
     {
         let mut members = single_member_in(&backup, &format!("form-{index}"));
-        members[0].peer = "http://127.0.0.1:2380".into();
+        members[0].peer_url = "http://127.0.0.1:2380".into();
         let extra_args = ["--rebuild", "--bump-revision", "0", "--initial-cluster-token", "one"];
         let receipt = restore(&backup, source_args, &members, &extra_args);
-        assert_eq!(hash_of(&receipt), source.hash);
+        assert_eq!(reported_hash_kv(&receipt), source.hash_kv);
         databases.push(std::fs::read(members[0].data_dir.join("member/snap/db")).unwrap());
     }
     assert!(databases.iter().all(|database| *database == databases[0]));
@@ -441,8 +449,8 @@ fn rebuild_gives_the_same_result_for_every_kind_of_source() {
     let members = single_member_in(&backup, "raw");
     let receipt =
         restore(&backup, &["--file", &raw], &members, &["--rebuild", "--bump-revision", "0"]);
-    assert_eq!(hash_of(&receipt), source.hash);
-    source.state.assert_same(&State::of(&boot(version, members)));
+    assert_eq!(reported_hash_kv(&receipt), source.hash_kv);
+    source.contents.assert_same(&ClusterContents::read(&boot_restored(version, members)));
 }
 
 /// Members with different keys never converge, so the printed commands for the other members must
@@ -450,17 +458,17 @@ fn rebuild_gives_the_same_result_for_every_kind_of_source() {
 #[test]
 fn members_restored_one_by_one_with_the_printed_flags_agree() {
     let version = versions::newest();
-    let source = Source::of(version);
+    let source = SourceSnapshot::for_version(version);
     let file = source.file.display().to_string();
-    let backup = Backup::without_repository();
-    let members = three_members(&backup);
+    let backup = BackupFixture::without_repository();
+    let members = three_member_layout(&backup);
     let cluster = etcdr_tests::etcd::initial_cluster(&members);
 
-    let restore_member = |member: &MemberAt, flags: &[&str]| {
+    let restore_member = |member: &TestMember, flags: &[&str]| {
         let data_dir = member.data_dir.display().to_string();
         let member_args =
             ["restore", "--file", &file, "--name", &member.name, "--data-dir", &data_dir];
-        backup.json(&[&member_args, &["--initial-cluster", &cluster][..], flags].concat())
+        backup.run_json(&[&member_args, &["--initial-cluster", &cluster][..], flags].concat())
     };
 
     let filter_args =
@@ -480,15 +488,15 @@ fn members_restored_one_by_one_with_the_printed_flags_agree() {
         assert_eq!(receipt["plan"]["cluster_id"], first_receipt["plan"]["cluster_id"], "{flags:?}");
     }
 
-    let restored = boot(version, members);
-    assert_eq!(restored.hash_kv(0), [hash_of(&first_receipt); 3]);
+    let restored = boot_restored(version, members);
+    assert_eq!(restored.hash_kv(0), [reported_hash_kv(&first_receipt); 3]);
 }
 
 /// The cluster ID is derived from all flags that affect a member's data. If the printed command
 /// lacked one of those flags, it would restore a member of a different cluster.
 #[test]
 fn printed_member_command_includes_every_flag_that_affects_the_cluster_id() {
-    let file = Source::of(versions::newest()).file.display().to_string();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let cases: [&[&str]; 13] = [
         &[],
         &["--bump-revision", "0"],
@@ -508,20 +516,20 @@ fn printed_member_command_includes_every_flag_that_affects_the_cluster_id() {
     let cluster = "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380";
     let mut ids = std::collections::BTreeSet::new();
     for case in cases {
-        let backup = Backup::without_repository();
+        let backup = BackupFixture::without_repository();
         let dir = backup.path("d");
         let args = ["restore", "--file", &file, "--name", "a", "--data-dir", &dir];
         let extra_args =
             ["--initial-cluster", cluster, "--initial-cluster-token", "t", "--dry-run"];
-        let plan = backup.json(&[&args[..], &extra_args, case].concat());
+        let plan = backup.run_json(&[&args[..], &extra_args, case].concat());
 
         let command = plan["member_commands"][0]["command"].as_str().unwrap();
         let command = command.strip_prefix("etcdr ").unwrap();
         let script = format!("\"$0\" {command} --dry-run --output json");
-        let etcdr = etcdr_tests::backup::etcdr().canonicalize().unwrap();
+        let etcdr = etcdr_tests::backup::etcdr_binary().canonicalize().unwrap();
         let mut shell = etcdr_tests::process::command("/bin/sh");
         shell.arg("-c").arg(script).arg(etcdr);
-        let other_plan = etcdr_tests::process::finish(&mut shell, &[]).json();
+        let other_plan = etcdr_tests::process::run_to_exit(&mut shell, &[]).json();
 
         for field in ["cluster_id", "content_sha256"] {
             assert!(plan[field].is_string(), "{plan}");

@@ -2,15 +2,15 @@
 //! and verify print a warning and continue.
 
 use etcdr_schemas::{Revision, SnapshotId};
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use crate::{one_member, one_member_cluster, try_restore};
+use crate::{one_member_cluster, one_member_layout, try_restore};
 
 /// Creates a fixture with one snapshot, whose etcd cluster is no longer running.
-fn fixture_with_saved_snapshot() -> Backup {
-    let mut backup = Backup::new();
+fn fixture_with_saved_snapshot() -> BackupFixture {
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     cluster.ctl(&["put", "/a", "1"]);
     backup.save();
@@ -18,26 +18,28 @@ fn fixture_with_saved_snapshot() -> Backup {
 }
 
 /// Returns the object key and the contents of the only snapshot manifest.
-fn read_manifest(backup: &Backup) -> (String, Value) {
-    let mut keys = backup.objects().into_iter().filter(|key| key.contains("/manifests/"));
+fn read_manifest(backup: &BackupFixture) -> (String, Value) {
+    let mut keys = backup.object_keys().into_iter().filter(|key| key.contains("/manifests/"));
     let key = keys.next().expect("a manifest");
-    let bytes = std::fs::read(backup.object(&key)).unwrap();
+    let bytes = std::fs::read(backup.object_path(&key)).unwrap();
     (key, serde_json::from_slice(&bytes).unwrap())
 }
 
-fn write_manifest(backup: &Backup, key: &str, manifest: &Value) {
-    std::fs::write(backup.object(key), serde_json::to_vec(manifest).unwrap()).unwrap();
+fn write_manifest(backup: &BackupFixture, key: &str, manifest: &Value) {
+    std::fs::write(backup.object_path(key), serde_json::to_vec(manifest).unwrap()).unwrap();
 }
 
 /// Asserts that verify and restore both print `text` and exit with code 3, and that the receipt
 /// contains `text`.
 #[track_caller]
-fn assert_warning(backup: &Backup, text: &str) {
+fn assert_warning(backup: &BackupFixture, text: &str) {
     let verify = ["verify", "latest", "--level", "object", "--warnings-ok"];
-    backup.run(&verify[..4]).ends_with(3).saying(text);
-    backup.run(&verify).ok().saying(text);
+    backup.run(&verify[..4]).assert_code(3).assert_stderr(text);
+    backup.run(&verify).assert_ok().assert_stderr(text);
 
-    try_restore(backup, &["latest"], &one_member(backup), &[]).ends_with(3).saying(text);
+    try_restore(backup, &["latest"], &one_member_layout(backup), &[])
+        .assert_code(3)
+        .assert_stderr(text);
     let receipt = std::fs::read_to_string(backup.path("restored/m0.etcdr-receipt.txt")).unwrap();
     assert!(receipt.contains(text), "{receipt}");
 }
@@ -46,7 +48,7 @@ fn assert_warning(backup: &Backup, text: &str) {
 fn suspect_snapshot_is_restored_with_a_warning() {
     let backup = fixture_with_saved_snapshot();
     let (key, mut changed) = read_manifest(&backup);
-    backup.run(&["verify", "latest", "--level", "object"]).ok();
+    backup.run(&["verify", "latest", "--level", "object"]).assert_ok();
 
     changed["suspect"] = json!(["member 2a has raised alarm CORRUPT"]);
     write_manifest(&backup, &key, &changed);
@@ -73,10 +75,10 @@ fn snapshot_after_a_revision_regression_is_restored_with_a_warning() {
 
     assert_warning(&backup, wording("snapshot.revision-regression"));
 
-    let listed = backup.json(&["snapshot", "list"]);
+    let listed = backup.run_json(&["snapshot", "list"]);
     assert_eq!(listed["snapshots"][0]["went_back_from"], earlier_id.as_str(), "{listed}");
     assert!(listed["snapshots"][1].get("went_back_from").is_none(), "{listed}");
-    let table = backup.run(&["snapshot", "list"]).ok().stdout_text();
+    let table = backup.run(&["snapshot", "list"]).assert_ok().stdout_text();
     assert_eq!(table.matches(wording("list.regression-mark")).count(), 1, "{table}");
 }
 
@@ -87,13 +89,13 @@ fn snapshot_list_reflects_verifications_on_this_host() {
     let is_listed_as_unverified = || {
         backup
             .run(&["snapshot", "list"])
-            .ok()
+            .assert_ok()
             .stdout_text()
             .contains(wording("list.unverified-mark"))
     };
 
     for (level, expected) in [("manifest", true), ("object", false), ("semantic", false)] {
-        backup.run(&["verify", "latest", "--level", level]).ok();
+        backup.run(&["verify", "latest", "--level", level]).assert_ok();
         assert_eq!(is_listed_as_unverified(), expected, "after a verification at level {level}");
     }
 }

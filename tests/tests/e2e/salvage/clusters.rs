@@ -1,10 +1,10 @@
 //! Salvage after events in a cluster's life: leader changes, restores and purged WAL segments.
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt, initial_cluster};
-use etcdr_tests::fleet::until;
-use etcdr_tests::gateway::{Gateway, encode};
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, initial_cluster};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::gateway::{Gateway, encode_base64};
+use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
 use serde_json::json;
@@ -13,16 +13,21 @@ use super::{
     FIRST_WAL_SEGMENT, RestoreOutcome, copy_dir, lagging_database, put_keys, revision_and_hash,
     zero_database,
 };
-use crate::stream::{archived, durable_revision, streaming};
-use crate::{assert_nothing_restored, boot, one_member, try_restore};
+use crate::stream::{archiving_agent, durable_revision, wait_for_archive};
+use crate::{assert_nothing_restored, boot_restored, one_member_layout, try_restore};
 
 /// Kills a three-member cluster so that the leader's WAL ends with an uncommitted put. Returns the
 /// members, with the former leader first.
-fn lose_leader_with_uncommitted_entry(version: &EtcdVersion, backup: &Backup) -> Vec<MemberAt> {
+fn lose_leader_with_uncommitted_entry(
+    version: &EtcdVersion,
+    backup: &BackupFixture,
+) -> Vec<TestMember> {
     // The leader must not step down before it has logged the put.
-    let slow_elections =
-        Extra { server_args: vec!["--election-timeout=3000".to_owned()], ..Extra::default() };
-    let mut cluster = Cluster::new_with(version, 3, backup.dir(), slow_elections);
+    let slow_elections = ClusterSettings {
+        server_args: vec!["--election-timeout=3000".to_owned()],
+        ..ClusterSettings::default()
+    };
+    let mut cluster = Cluster::with_settings(version, 3, backup.dir(), slow_elections);
     put_keys(&cluster, "before", 10);
     let leader = (0..3).find(|n| cluster.metric(*n, "etcd_server_is_leader", &[]) > 0.5).unwrap();
 
@@ -39,7 +44,7 @@ fn lose_leader_with_uncommitted_entry(version: &EtcdVersion, backup: &Backup) ->
 #[ignore = "extended: three elections"]
 fn backups_reveal_entries_overwritten_by_new_leader() {
     let version = versions::newest();
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let members = lose_leader_with_uncommitted_entry(version, &backup);
     let stale_dir = copy_dir(&members[0].data_dir, &backup.path("stale"));
 
@@ -48,13 +53,13 @@ fn backups_reveal_entries_overwritten_by_new_leader() {
     assert_eq!((without_backup.code, without_backup.live_keys()), (0, 11));
     assert!(without_backup.notice_codes("note").contains(&"salvage.uncommitted"));
 
-    let majority = boot(version, members[1..].to_vec());
-    backup.watch(&majority);
-    let mut agents = [streaming(&backup, "one", majority.endpoint())];
+    let majority = boot_restored(version, members[1..].to_vec());
+    backup.use_cluster(&majority);
+    let mut agents = [archiving_agent(&backup, "one", majority.endpoint())];
     agents[0].start(&backup);
-    until("an archive", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("an archive", || durable_revision(&agents[0]).is_some(), || agents[0].log());
     put_keys(&majority, "after", 5);
-    archived(&majority, &agents);
+    wait_for_archive(&majority, &agents);
     agents[0].kill();
 
     for backup_kind in ["the change archive", "a snapshot"] {
@@ -67,12 +72,12 @@ fn backups_reveal_entries_overwritten_by_new_leader() {
         );
         assert!(restored.live_keys() <= 10, "{backup_kind}");
         // The save warns that the old leader is unreachable.
-        backup.run(&["snapshot", "save"]).ends_with(3);
+        backup.run(&["snapshot", "save"]).assert_code(3);
     }
     drop(majority);
 
     // Once the member has rejoined, its own WAL records the overwrite.
-    let cluster = boot(version, members.clone());
+    let cluster = boot_restored(version, members.clone());
     let expected = revision_and_hash(&cluster);
     drop(cluster);
     zero_database(&members[0].data_dir);
@@ -84,13 +89,14 @@ fn backups_reveal_entries_overwritten_by_new_leader() {
 #[test]
 #[ignore = "extended: three members"]
 fn a_lagging_follower_is_recovered_and_reported() {
-    let backup = Backup::new();
-    let mut cluster = Cluster::new_with(versions::newest(), 3, backup.dir(), lagging_database(&[]));
+    let backup = BackupFixture::new();
+    let mut cluster =
+        Cluster::with_settings(versions::newest(), 3, backup.dir(), lagging_database(&[]));
     put_keys(&cluster, "seen", 10);
     let is_follower = |n: &usize| cluster.metric(*n, "etcd_server_is_leader", &[]) < 0.5;
     let follower = (1..3).find(is_follower).unwrap();
     // A linearizable read waits until the follower has caught up.
-    cluster.ctl_at(&cluster.endpoints[follower], &["get", "/seen/9"]).ok();
+    cluster.ctl_at(&cluster.endpoints[follower], &["get", "/seen/9"]).assert_ok();
     cluster.kill_member(follower);
 
     put_keys(&cluster, "missed", 5);
@@ -107,15 +113,16 @@ fn a_lagging_follower_is_recovered_and_reported() {
 /// A cluster restored by etcd's own tool keeps its IDs and reuses raft indexes and terms, so its
 /// WAL must not be replayed on a snapshot from before the restore.
 fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVersion) {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let original = Cluster::new(version, 1, backup.dir());
     put_keys(&original, "original", 10);
     let earlier_snapshot = backup.path("before.db");
     original.ctl(&["snapshot", "save", &earlier_snapshot]);
-    let member = MemberAt { data_dir: backup.path("again").into(), ..original.members[0].clone() };
+    let member =
+        TestMember { data_dir: backup.path("again").into(), ..original.members[0].clone() };
     drop(original);
 
-    let mut restorer = command(version.restorer());
+    let mut restorer = command(version.restore_tool());
     restorer.env("ETCDCTL_API", "3").args([
         "snapshot",
         "restore",
@@ -125,13 +132,13 @@ fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVers
     ]);
     restorer.args(["--initial-cluster", &initial_cluster(std::slice::from_ref(&member))]);
     restorer
-        .args(["--initial-advertise-peer-urls", &member.peer, "--data-dir"])
+        .args(["--initial-advertise-peer-urls", &member.peer_url, "--data-dir"])
         .arg(&member.data_dir);
-    finish(&mut restorer, &[]).ok();
+    run_to_exit(&mut restorer, &[]).assert_ok();
 
-    let cluster = boot(version, vec![member.clone()]);
+    let cluster = boot_restored(version, vec![member.clone()]);
     put_keys(&cluster, "restored", 20);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     backup.save();
     put_keys(&cluster, "last", 5);
     let expected = revision_and_hash(&cluster);
@@ -139,11 +146,14 @@ fn a_restored_cluster_needs_a_snapshot_from_after_the_restore(version: &EtcdVers
     zero_database(&member.data_dir);
     let dir = member.data_dir.to_str().unwrap();
 
-    let restore_from = |source: &[&str]| try_restore(&backup, source, &one_member(&backup), &[]);
-    restore_from(&["--file", dir]).ends_with(20).saying(wording("salvage.restored-cluster"));
+    let restore_from =
+        |source: &[&str]| try_restore(&backup, source, &one_member_layout(&backup), &[]);
+    restore_from(&["--file", dir])
+        .assert_code(20)
+        .assert_stderr(wording("salvage.restored-cluster"));
     restore_from(&["--file", &earlier_snapshot, "--replay", dir])
-        .ends_with(21)
-        .saying(wording("salvage.write-missing"));
+        .assert_code(21)
+        .assert_stderr(wording("salvage.write-missing"));
     assert_nothing_restored(&backup);
 
     let restored = RestoreOutcome::from_source(&backup, &["latest", "--replay", dir]);
@@ -154,35 +164,35 @@ etcdr_tests::test_each_version!(a_restored_cluster_needs_a_snapshot_from_after_t
 #[test]
 #[ignore = "extended: waits for the change archive"]
 fn point_in_time_is_rejected_as_replay_base() {
-    let mut backup = Backup::new();
-    let (cluster, agents) = crate::stream::archiving(&mut backup, |_| {});
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = crate::stream::start_archiving(&mut backup, |_| {});
     put_keys(&cluster, "archived", 3);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     let dir = cluster.members[0].data_dir.display().to_string();
     drop((agents, cluster));
 
     let exported = backup.path("exported.db");
-    backup.run(&["snapshot", "export", "now", &exported]).ok();
+    backup.run(&["snapshot", "export", "now", &exported]).assert_ok();
     for source in [&["now"][..], &["--file", &exported]] {
-        let output = try_restore(&backup, source, &one_member(&backup), &["--replay", &dir]);
-        output.ends_with(21).saying(wording("salvage.point-in-time"));
+        let output = try_restore(&backup, source, &one_member_layout(&backup), &["--replay", &dir]);
+        output.assert_code(21).assert_stderr(wording("salvage.point-in-time"));
     }
 }
 
 #[test]
 #[ignore = "extended: fills a WAL segment"]
 fn purged_wal_replays_only_on_recent_snapshot() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let flags = lagging_database(&["--snapshot-count=10"]);
-    let mut cluster = Cluster::new_with(versions::newest(), 1, backup.dir(), flags);
+    let mut cluster = Cluster::with_settings(versions::newest(), 1, backup.dir(), flags);
     let dir = cluster.members[0].data_dir.clone();
     let [old, recent] = ["old.db", "recent.db"].map(|name| backup.path(name));
     put_keys(&cluster, "first", 5);
     cluster.ctl(&["snapshot", "save", &old]);
 
     // The put in the transaction's unused branch fills the WAL, but not the database.
-    let unused =
-        json!({"request_put": {"key": encode("unused"), "value": encode(vec![7; 1 << 20])}});
+    let large_value = encode_base64(vec![7; 1 << 20]);
+    let unused = json!({"request_put": {"key": encode_base64("unused"), "value": large_value}});
     let filler = json!({"failure": [unused]});
     let gateway = Gateway::new(cluster.endpoint());
     for _ in 0..64 {
@@ -197,8 +207,8 @@ fn purged_wal_replays_only_on_recent_snapshot() {
 
     // etcd purges old WAL segments when it starts.
     let purging = lagging_database(&["--max-wals=1"]);
-    let cluster = Cluster::boot(versions::newest(), cluster.members.clone(), purging);
-    until("the purge", || !dir.join(FIRST_WAL_SEGMENT).exists(), || cluster.log());
+    let cluster = Cluster::from_members(versions::newest(), cluster.members.clone(), purging);
+    wait_until("the purge", || !dir.join(FIRST_WAL_SEGMENT).exists(), || cluster.log());
     let expected = revision_and_hash(&cluster);
     drop(cluster);
 
@@ -209,9 +219,12 @@ fn purged_wal_replays_only_on_recent_snapshot() {
 
     zero_database(&dir);
     let dir = dir.to_str().unwrap();
-    let restore_from = |source: &[&str]| try_restore(&backup, source, &one_member(&backup), &[]);
-    restore_from(&["--file", dir]).ends_with(20).saying(wording("salvage.wal-starts-late"));
+    let restore_from =
+        |source: &[&str]| try_restore(&backup, source, &one_member_layout(&backup), &[]);
+    restore_from(&["--file", dir])
+        .assert_code(20)
+        .assert_stderr(wording("salvage.wal-starts-late"));
     restore_from(&["--file", &old, "--replay", dir])
-        .ends_with(21)
-        .saying(wording("salvage.wal-does-not-cover"));
+        .assert_code(21)
+        .assert_stderr(wording("salvage.wal-does-not-cover"));
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use etcdr_operations::salvage::{ReplayOptions, assess};
 use etcdr_restore_engine::bolt::Meta;
-use etcdr_restore_engine::wal::{FrameLength, HEADER};
+use etcdr_restore_engine::wal::{FrameLength, LENGTH_FIELD_BYTES};
 use etcdr_schemas::report::SalvageBase;
-use etcdr_schemas::{Hidden, Progress, Revision};
-use etcdr_tests::backup::{Backup, assert_valid, files_under};
+use etcdr_schemas::{NoProgress, Progress, Revision};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
@@ -20,12 +20,12 @@ use super::{
     DATABASE_PATH, FIRST_WAL_SEGMENT, PAGE_BYTES, RestoreOutcome, copy_dir, lagging_database,
     newest_meta, overwrite, put_keys, revision_and_hash, zero_database, zero_root_page,
 };
-use crate::{assert_nothing_restored, in_namespace, one_member, try_restore};
+use crate::{assert_nothing_restored, one_member_layout, run_in_namespace, try_restore};
 
 /// A killed member with 60 keys in its WAL. Its database has the first 40 keys, and the older meta
 /// page of the database leads to the first 20.
 struct KilledMember {
-    backup: Backup,
+    backup: BackupFixture,
     /// The member's data directory.
     dir: PathBuf,
     /// The revision and the HashKV that the member had before it was killed.
@@ -33,10 +33,10 @@ struct KilledMember {
 }
 
 impl KilledMember {
-    fn new(mut backup: Backup) -> Self {
+    fn new(mut backup: BackupFixture) -> Self {
         let mut cluster =
-            Cluster::new_with(versions::newest(), 1, backup.dir(), lagging_database(&[]));
-        backup.watch(&cluster);
+            Cluster::with_settings(versions::newest(), 1, backup.dir(), lagging_database(&[]));
+        backup.use_cluster(&cluster);
 
         // A snapshot makes etcd commit its database.
         for name in ["first", "second"] {
@@ -75,7 +75,8 @@ fn damage_frame(dir: &Path, value: &str, offset: u64, bytes: &[u8]) {
     let mut start = 0;
     loop {
         let length = FrameLength::parse(*segment[start..].first_chunk().unwrap()).unwrap();
-        let end = start + HEADER + usize::try_from(length.record + length.padding).unwrap();
+        let end =
+            start + LENGTH_FIELD_BYTES + usize::try_from(length.record + length.padding).unwrap();
         if end > target {
             return overwrite(&path, start as u64 + offset, bytes);
         }
@@ -131,7 +132,7 @@ fn damaged_database_falls_back_to_another_replay_base() {
         (zero_database, "empty"),
         (|dir| fs::remove_dir_all(dir.join("member/snap")).unwrap(), "empty"),
     ];
-    let killed = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
 
     for (damage, base) in cases {
         let restored =
@@ -155,7 +156,7 @@ fn a_damaged_wal_is_replayed_up_to_the_damage_and_the_rest_is_reported() {
         (remove_wal, 40, json!(["unreadable", 0])),
         (|dir| damage_frame(dir, "first-7-end", 200, b"XX"), 60, json!([null, null])),
     ];
-    let killed = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
 
     for (damage, live_keys, expected) in cases {
         let dir = killed.damaged_copy(damage);
@@ -173,8 +174,8 @@ fn a_damaged_wal_is_replayed_up_to_the_damage_and_the_rest_is_reported() {
 
 #[test]
 fn the_wal_of_another_cluster_is_never_replayed() {
-    let killed = KilledMember::new(Backup::without_repository());
-    let other = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
+    let other = KilledMember::new(BackupFixture::without_repository());
     let wal = other.dir.to_str().unwrap();
 
     let restored = RestoreOutcome::from_source(
@@ -185,16 +186,16 @@ fn the_wal_of_another_cluster_is_never_replayed() {
     assert_eq!((restored.code, restored.live_keys()), (3, 40));
 
     let source = ["--file", &killed.backup.path("second"), "--replay", wal];
-    let output = try_restore(&killed.backup, &source, &one_member(&killed.backup), &[]);
-    output.ends_with(21).saying(wording("salvage.foreign-wal"));
+    let output = try_restore(&killed.backup, &source, &one_member_layout(&killed.backup), &[]);
+    output.assert_code(21).assert_stderr(wording("salvage.foreign-wal"));
 }
 
 #[test]
 fn an_assessment_uses_an_empty_base_only_on_request() {
-    let killed = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
     zero_leaf(&killed.dir, "first-7-end");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     let assess = |allow_empty_base| {
         let options = ReplayOptions { allow_empty_base, ..ReplayOptions::default() };
         runtime.block_on(assess(&killed.dir, &options, killed.backup.dir(), &progress)).unwrap()
@@ -216,7 +217,7 @@ fn an_assessment_uses_an_empty_base_only_on_request() {
 
 #[test]
 fn restore_without_replay_warns_about_missing_writes() {
-    let killed = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
     let backup = &killed.backup;
     let intact = killed.damaged_copy(|_| {});
     let only_in_wal = "restore.changes_only_in_wal";
@@ -236,21 +237,21 @@ fn restore_without_replay_warns_about_missing_writes() {
     }
 
     let like_etcdutl = ["snapshot", "restore", &intact, "--data-dir", &backup.path("like-etcdutl")];
-    assert_eq!(backup.json(&like_etcdutl)["live_keys"], 40);
+    assert_eq!(backup.run_json(&like_etcdutl)["live_keys"], 40);
 }
 
 #[test]
 fn readable_records_are_restored_only_on_request() {
-    let killed = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
     let backup = &killed.backup;
     let dir = killed.damaged_copy(|dir| {
         zero_leaf(dir, "first-7-end");
         remove_wal(dir);
     });
 
-    try_restore(backup, &["--file", &dir], &one_member(backup), &[])
-        .ends_with(20)
-        .saying("--allow-data-loss");
+    try_restore(backup, &["--file", &dir], &one_member_layout(backup), &[])
+        .assert_code(20)
+        .assert_stderr("--allow-data-loss");
     assert_nothing_restored(backup);
 
     for source in [dir.clone(), format!("{dir}/{DATABASE_PATH}")] {
@@ -265,7 +266,7 @@ fn readable_records_are_restored_only_on_request() {
         let lost = lost["first"].as_u64().unwrap()..=lost["last"].as_u64().unwrap();
         assert!(lost.contains(&9), "{lost:?}");
         assert_eq!(restored.live_keys(), 40 - lost.count() as u64);
-        assert_eq!(crate::boot(versions::newest(), vec![restored.member]).revision(), 41);
+        assert_eq!(crate::boot_restored(versions::newest(), vec![restored.member]).revision(), 41);
     }
 
     // The flag causes no data loss if an exact replay base exists.
@@ -278,10 +279,10 @@ fn readable_records_are_restored_only_on_request() {
 
 /// Runs the restore command that `inspect` suggests. Returns the command's arguments and the number
 /// of restored keys.
-fn follow_advice(backup: &Backup, dir: &str, flags: &[&str]) -> (String, u64) {
+fn follow_advice(backup: &BackupFixture, dir: &str, flags: &[&str]) -> (String, u64) {
     let output = backup.run(&[&["inspect", dir, "--output=json"], flags].concat());
     let report = output.json();
-    assert_valid(&report);
+    assert_matches_schema(&report);
     assert!(
         output.stderr.contains("next: ") && output.stderr.contains("quorum"),
         "{}",
@@ -312,7 +313,7 @@ fn follow_advice(backup: &Backup, dir: &str, flags: &[&str]) -> (String, u64) {
 #[test]
 #[ignore = "extended: slow"]
 fn command_suggested_by_inspect_recovers_most_data() {
-    let mut killed = KilledMember::new(Backup::new());
+    let mut killed = KilledMember::new(BackupFixture::new());
     let damage_database_and_wal = |dir: &Path| {
         zero_database(dir);
         damage_frame(dir, "first-7-end", 200, b"XX");
@@ -345,7 +346,7 @@ fn command_suggested_by_inspect_recovers_most_data() {
         ],
     );
 
-    killed.backup.run(&["snapshot", "import", &killed.backup.path("second")]).ok();
+    killed.backup.run(&["snapshot", "import", &killed.backup.path("second")]).assert_ok();
     check(
         &killed,
         &[
@@ -356,7 +357,7 @@ fn command_suggested_by_inspect_recovers_most_data() {
         ],
     );
 
-    killed.backup.unset("ETCDR_REPOSITORY");
+    killed.backup.unset_env("ETCDR_REPOSITORY");
     let wal = killed.backup.path("separate-wal");
     let dir = killed.damaged_copy(|dir| fs::rename(dir.join("member/wal"), &wal).unwrap());
     assert_eq!(follow_advice(&killed.backup, &dir, &["--wal-dir", &wal]).1, 60);
@@ -364,14 +365,14 @@ fn command_suggested_by_inspect_recovers_most_data() {
 
 #[test]
 fn source_may_be_read_only_but_must_not_be_in_use() {
-    let killed = KilledMember::new(Backup::without_repository());
+    let killed = KilledMember::new(BackupFixture::without_repository());
     let backup = &killed.backup;
     zero_root_page(&killed.dir);
     let script = "mount --bind m0.etcd m0.etcd && mount -o remount,bind,ro m0.etcd || exit 99
         unset ETCDR_REPOSITORY ETCDR_IDENTITY
         exec \"$1\" restore --file m0.etcd --data-dir new --output json";
-    if let Some(output) = in_namespace(backup, script) {
-        assert_eq!(output.ends_with(3).json()["live_keys"], 60);
+    if let Some(output) = run_in_namespace(backup, script) {
+        assert_eq!(output.assert_code(3).json()["live_keys"], 60);
     }
 
     let running = Cluster::new(versions::newest(), 1, Path::new(&backup.path("running")));
@@ -379,9 +380,9 @@ fn source_may_be_read_only_but_must_not_be_in_use() {
     let wal = format!("{dir}/member/wal");
     let snapshot = backup.path("first");
     for source in [&["--file", dir][..], &["--file", &snapshot, "--replay", &wal]] {
-        try_restore(backup, source, &one_member(backup), &[])
-            .ends_with(11)
-            .saying(wording("restore.source-in-use"));
+        try_restore(backup, source, &one_member_layout(backup), &[])
+            .assert_code(11)
+            .assert_stderr(wording("restore.source-in-use"));
     }
     assert_nothing_restored(backup);
 }

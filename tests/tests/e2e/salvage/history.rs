@@ -4,7 +4,7 @@
 //! replay stops at them. The restore engine's tests cover those requests.
 
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::gateway::{Gateway, encode};
+use etcdr_tests::gateway::{Gateway, encode_base64};
 use etcdr_tests::workload::Rng;
 use serde_json::{Value, json};
 
@@ -83,7 +83,8 @@ impl RandomHistory {
     /// etcd 3.4 saves the index only with a write. Without a write, a restarted etcd applies
     /// rejected requests again, and a later lease grant or alarm disarm lets them succeed.
     fn write_marker(&mut self) {
-        let request = json!({"key": encode("marker"), "value": encode(self.rng.bytes(8))});
+        let request =
+            json!({"key": encode_base64("marker"), "value": encode_base64(self.rng.bytes(8))});
         let response = self.root.send("kv/put", &request);
         let revision = response["header"]["revision"].as_str();
         self.revision = revision.map_or(self.revision, |text| text.parse().unwrap());
@@ -101,7 +102,7 @@ impl RandomHistory {
     }
 
     fn random_key(&mut self) -> String {
-        encode(format!("{}{}", self.pick(&["a", "b", "c"]), self.rng.below(6)))
+        encode_base64(format!("{}{}", self.pick(&["a", "b", "c"]), self.rng.below(6)))
     }
 
     fn random_range(&mut self) -> Value {
@@ -112,15 +113,15 @@ impl RandomHistory {
             3 => ("b1", "b4"),
             _ => return json!({"key": self.random_key()}),
         };
-        json!({"key": encode(key), "range_end": encode(end)})
+        json!({"key": encode_base64(key), "range_end": encode_base64(end)})
     }
 
     fn random_value(&mut self) -> String {
         let length = self.rng.below(3000);
         if self.chance_one_in(3) {
-            encode(self.rng.bytes(length))
+            encode_base64(self.rng.bytes(length))
         } else {
-            encode(self.pick(&["", "x", "y"]))
+            encode_base64(self.pick(&["", "x", "y"]))
         }
     }
 
@@ -131,7 +132,7 @@ impl RandomHistory {
     fn random_put(&mut self) -> Value {
         let key = self.random_key();
         // etcd panics if a transaction deletes an open-ended range and then updates a key in it.
-        let can_update = !(2..6).any(|number| key == encode(format!("c{number}")));
+        let can_update = !(2..6).any(|number| key == encode_base64(format!("c{number}")));
         match self.rng.below(10) {
             0 if can_update => json!({"key": key, "ignore_value": true}),
             1 if can_update => {
@@ -161,7 +162,7 @@ impl RandomHistory {
             1 => ("CREATE", "create_revision", revision.to_string()),
             2 => ("MOD", "mod_revision", revision.to_string()),
             3 => ("LEASE", "lease", self.rng.below(3).to_string()),
-            _ => ("VALUE", "value", encode(self.pick(&["", "x", "y"]))),
+            _ => ("VALUE", "value", encode_base64(self.pick(&["", "x", "y"]))),
         };
 
         compare["target"] = target.into();
@@ -291,8 +292,11 @@ impl RandomHistory {
     }
 
     fn create_accounts(&mut self) {
-        let permission =
-            json!({"permType": "READWRITE", "key": encode("a"), "range_end": encode("b2")});
+        let permission = json!({
+            "permType": "READWRITE",
+            "key": encode_base64("a"),
+            "range_end": encode_base64("b2"),
+        });
         for (path, request) in [
             ("user/add", json!({"name": "root", "password": "replaced"})),
             ("user/changepw", json!({"name": "root", "password": PASSWORD})),

@@ -10,8 +10,8 @@ use std::path::Path;
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
 use etcdr_tests::versions::{self, EtcdVersion};
 
@@ -40,13 +40,13 @@ fn check_seeds(version: &EtcdVersion, count: usize) {
 fn check_seed(version: &EtcdVersion, seed: u64) {
     let context = format!("etcd {}, seed {seed}", version.text());
     eprintln!("{context}");
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let snapshot = backup.path("snapshot.db");
     let (member, has_auth) = run_history(version, seed, &backup, &snapshot);
 
     let undamaged = copy_dir(&member.data_dir, &backup.path("undamaged"));
     let oracle =
-        boot_and_log_in(version, MemberAt { data_dir: undamaged, ..member.clone() }, has_auth);
+        boot_and_log_in(version, TestMember { data_dir: undamaged, ..member.clone() }, has_auth);
     let expected = revision_and_hash(&oracle);
     oracle.ctl(&["snapshot", "save", &backup.path("oracle.db")]);
     let expected_buckets = lease_and_auth_records(Path::new(&backup.path("oracle.db")), version);
@@ -91,13 +91,13 @@ fn check_seed(version: &EtcdVersion, seed: u64) {
 fn run_history(
     version: &EtcdVersion,
     seed: u64,
-    backup: &Backup,
+    backup: &BackupFixture,
     snapshot: &str,
-) -> (MemberAt, bool) {
+) -> (TestMember, bool) {
     let raft_snapshots =
         if seed.is_multiple_of(2) { "--snapshot-count=40" } else { "--snapshot-count=9999" };
     let mut cluster =
-        Cluster::new_with(version, 1, backup.dir(), lagging_database(&[raft_snapshots]));
+        Cluster::with_settings(version, 1, backup.dir(), lagging_database(&[raft_snapshots]));
     let mut history = RandomHistory::new(cluster.endpoint(), seed);
 
     history.run(50);
@@ -111,8 +111,8 @@ fn run_history(
 }
 
 /// Starts a member, and checks that a login succeeds if and only if authentication is enabled.
-fn boot_and_log_in(version: &EtcdVersion, member: MemberAt, has_auth: bool) -> Cluster {
-    let mut cluster = Cluster::boot(version, vec![member], Extra::default());
+fn boot_and_log_in(version: &EtcdVersion, member: TestMember, has_auth: bool) -> Cluster {
+    let mut cluster = Cluster::from_members(version, vec![member], ClusterSettings::default());
     assert_eq!(Gateway::new(cluster.endpoint()).login("alice", PASSWORD).is_logged_in(), has_auth);
     if has_auth {
         cluster.login(&format!("root:{PASSWORD}"));

@@ -1,12 +1,12 @@
 //! `snapshot get --decode`. The `tests/kube/undelete-remote` test passes its output to kubectl.
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 
 use crate::one_member_cluster;
 
 #[test]
 fn decodable_objects_are_printed_as_yaml_and_others_point_to_open() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let values: [(&str, &[u8]); 3] = [
         (
@@ -17,20 +17,20 @@ fn decodable_objects_are_printed_as_yaml_and_others_point_to_open() {
         ("secrets", b"k8s:enc:aescbc:v1:key1:0123456789abcdef0123456789abcdef"),
     ];
     for (kind, value) in values {
-        cluster.ctl_with(&["put", &format!("/registry/{kind}/shop/a")], value);
+        cluster.ctl_with_stdin(&["put", &format!("/registry/{kind}/shop/a")], value);
     }
     backup.save();
 
     let decode =
         |object| backup.run(&["snapshot", "get", "latest", object, "-n", "shop", "--decode"]);
-    let yaml = decode("cm/a").ok().stdout_text();
+    let yaml = decode("cm/a").assert_ok().stdout_text();
     let mut lines: Vec<_> = yaml.lines().collect();
     lines.sort_unstable();
     let expected =
         "  k: \"no\"|  name: a|  namespace: shop|apiVersion: v1|data:|kind: ConfigMap|metadata:";
     assert_eq!(lines.join("|"), expected);
 
-    decode("pod/a").ends_with(2).saying("etcdr open");
-    decode("secret/a").ends_with(12).saying("--encryption-config");
-    assert_eq!(decode("cm,pods").ends_with(3).saying("pods/shop/a").stdout_text(), yaml);
+    decode("pod/a").assert_code(2).assert_stderr("etcdr open");
+    decode("secret/a").assert_code(12).assert_stderr("--encryption-config");
+    assert_eq!(decode("cm,pods").assert_code(3).assert_stderr("pods/shop/a").stdout_text(), yaml);
 }

@@ -4,11 +4,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use super::{archived, archiving};
+use super::{start_archiving, wait_for_archive};
 
 /// Returns the current time, with a pause on each side to separate it from any change.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
@@ -21,15 +21,15 @@ fn time_between_changes() -> DateTime<Utc> {
 
 #[test]
 fn history_lists_changes_and_field_managers_between_local_times() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
 
     // Writes the object as `manager`, and returns a time just after the write, in Tokyo time.
     let write = |manager: &str, age_hours| {
         let time = time_between_changes() - TimeDelta::hours(age_hours);
         let object = json!({"metadata": {"managedFields": [{"manager": manager, "time": time}]}});
         cluster.ctl(&["put", "/registry/configmaps/shop/prices", &object.to_string()]);
-        archived(&cluster, &agents);
+        wait_for_archive(&cluster, &agents);
         (time_between_changes() + TimeDelta::hours(9)).format("%H:%M:%S%.3f").to_string()
     };
     let [from, to, _] = [write("helm", 0), write("edit\x1b[2J", 0), write("long-ago", 1)];
@@ -46,51 +46,53 @@ fn history_lists_changes_and_field_managers_between_local_times() {
     let time_range_args = ["stream", "history", "/", "--from", &from, "--to", &to];
     // The same time zone as a tz database name and as a POSIX rule.
     for zone in ["Asia/Tokyo", "JST-9"] {
-        backup.set("TZ", zone);
-        assert_eq!(managers(backup.json(&time_range_args)), json!(["edit\x1b[2J"]), "{zone}");
+        backup.set_env("TZ", zone);
+        assert_eq!(managers(backup.run_json(&time_range_args)), json!(["edit\x1b[2J"]), "{zone}");
     }
 
     let output = backup
         .run(&time_range_args)
-        .ok()
-        .saying(&wording_with("time.resolved", &[&from]))
-        .saying("+09:00");
+        .assert_ok()
+        .assert_stderr(&wording_with("time.resolved", &[&from]))
+        .assert_stderr("+09:00");
     assert!(output.stdout_text().contains("edit\\u{1b}[2J"), "{output:?}");
 
     let by_name = ["stream", "history", "cm/prices", "-n", "shop", "--from", "1h"];
-    assert_eq!(managers(backup.json(&by_name)), json!(["helm", "edit\x1b[2J", null]));
+    assert_eq!(managers(backup.run_json(&by_name)), json!(["helm", "edit\x1b[2J", null]));
 
     let point_in_time = format!("@{from}");
-    let output = backup.run(&["snapshot", "get", &point_in_time, "cm/prices", "-n", "shop"]).ok();
+    let output =
+        backup.run(&["snapshot", "get", &point_in_time, "cm/prices", "-n", "shop"]).assert_ok();
     assert!(output.stdout_text().contains("helm"), "{output:?}");
     for command in ["verify", "inspect"] {
         backup
             .run(&[command, &point_in_time])
-            .ok()
-            .saying(&wording_with("time.resolved", &[&from]));
-        backup.run(&[command, "@5"]).ends_with(2).saying("5m");
+            .assert_ok()
+            .assert_stderr(&wording_with("time.resolved", &[&from]));
+        backup.run(&[command, "@5"]).assert_code(2).assert_stderr("5m");
     }
 
-    backup.run(&["stream", "history", "/", "--from", "1m", "--to", "2m"]).ends_with(2);
+    backup.run(&["stream", "history", "/", "--from", "1m", "--to", "2m"]).assert_code(2);
     backup
         .run(&["stream", "history", "/ab"])
-        .ok()
-        .saying(&wording_with("get.nearest-is", &[&"/a"]));
+        .assert_ok()
+        .assert_stderr(&wording_with("get.nearest-is", &[&"/a"]));
 
-    let last_key = backup.objects().into_iter().filter(|key| key.contains("/deltas/live/")).max();
-    let last_segment = backup.object(&last_key.unwrap());
+    let last_key =
+        backup.object_keys().into_iter().filter(|key| key.contains("/deltas/live/")).max();
+    let last_segment = backup.object_path(&last_key.unwrap());
     let mut bytes = std::fs::read(&last_segment).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&last_segment, bytes).unwrap();
-    let output = backup.run(&by_name).ends_with(20).saying(wording("history.unreadable"));
+    let output = backup.run(&by_name).assert_code(20).assert_stderr(wording("history.unreadable"));
     assert!(output.stdout_text().contains("helm"), "{output:?}");
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let put = |key: &str, value| cluster.ctl(&["put", &format!("/registry/{key}"), value]);
     for key in ["secrets/shop/gone", "secrets/shop/same", "secrets/shop/other"] {
         put(key, "1");
@@ -98,19 +100,20 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
     let point_in_time = format!("@r{}", cluster.revision());
     let file = backup.path("plain.db");
     backup.save();
-    backup.run(&["snapshot", "save", &file]).ok();
+    backup.run(&["snapshot", "save", &file]).assert_ok();
 
     put("secrets/shop/same", "1");
     put("secrets/shop/other", "2");
     put("secrets/shop/gone-again", "1");
     put("minions/new", "1");
     cluster.ctl(&["del", "/registry/secrets/shop/gone", "--prefix"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let dry_run = ["restore", "--data-dir", &backup.path("d"), "--name", "m0", "--dry-run"];
-    let changes_by_kind =
-        |source: &[&str]| backup.json(&[&dry_run, source].concat())["comparison"]["kinds"].take();
+    let changes_by_kind = |source: &[&str]| {
+        backup.run_json(&[&dry_run, source].concat())["comparison"]["kinds"].take()
+    };
     let expected = json!([
         {"kind": "nodes", "vanish": 1, "come_back": 0, "change": 0},
         {"kind": "secrets", "namespace": "shop", "vanish": 0, "come_back": 1, "change": 1},
@@ -124,7 +127,7 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
         json!([expected[0]])
     );
 
-    let output = backup.run(&[&dry_run[..], &["latest"]].concat()).ok();
+    let output = backup.run(&[&dry_run[..], &["latest"]].concat()).assert_ok();
     assert!(
         output.stdout_text().contains(&wording_with("restore.comparison", &[&1, &1, &1])),
         "{output:?}"
@@ -132,5 +135,5 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
 
     std::fs::remove_dir_all(backup.path("repository")).unwrap();
     let output = backup.run(&[&dry_run[..], &["--file", &file]].concat());
-    output.ok().saying(wording("restore.not-compared"));
+    output.assert_ok().assert_stderr(wording("restore.not-compared"));
 }

@@ -1,7 +1,7 @@
 //! kubectl-style object names, suggestions for typos, completion, and reads from corrupt snapshots.
 
-use etcdr_tests::backup::{Backup, etcdr};
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::backup::{BackupFixture, etcdr_binary};
+use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::json;
 
@@ -9,7 +9,7 @@ use crate::one_member_cluster;
 
 #[test]
 fn kubectl_style_names_are_resolved_and_completed() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let definition = "/registry/apiextensions.k8s.io/customresourcedefinitions/mice.example.com";
     let names = json!({"plural": "mice", "kind": "Mouse", "shortNames": ["ms"]});
@@ -33,29 +33,33 @@ fn kubectl_style_names_are_resolved_and_completed() {
     let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
     let get = |args: &str| run(&format!("snapshot get latest {args}"));
     for (key, args) in cases {
-        assert_eq!(get(args).ok().stdout_text(), key, "{args}");
+        assert_eq!(get(args).assert_ok().stdout_text(), key, "{args}");
     }
     for (args, count) in [("-n shop", 2), ("mice.example.com -A", 2), ("ms,svc -n blog", 1)] {
-        assert_eq!(get(args).ok().stdout_text().matches("/registry/").count(), count, "{args}");
+        assert_eq!(
+            get(args).assert_ok().stdout_text().matches("/registry/").count(),
+            count,
+            "{args}"
+        );
     }
 
     get("svc/wbe -n shop")
-        .ends_with(1)
-        .saying(&wording_with("get.nearest-is", &[&"services/web -n shop"]));
+        .assert_code(1)
+        .assert_stderr(&wording_with("get.nearest-is", &[&"services/web -n shop"]));
     get("/registry/services/shop/web")
-        .ends_with(1)
-        .saying(&wording_with("get.nearest-is", &[&"/registry/services/specs/"]));
+        .assert_code(1)
+        .assert_stderr(&wording_with("get.nearest-is", &[&"/registry/services/specs/"]));
 
     // Undeleting a custom resource also restores its CustomResourceDefinition.
     cluster.ctl(&["del", "/registry/", "--prefix"]);
-    assert_eq!(run("undelete latest ms -A --yes --watch=0s -o json").ok().json()["back"], 3);
+    assert_eq!(run("undelete latest ms -A --yes --watch=0s -o json").assert_ok().json()["back"], 3);
     assert_eq!(cluster.ctl(&["get", definition, "--print-value-only"]).trim(), spec);
     assert_bash_completions(&backup, &id);
 }
 
 /// Checks the bash completions for a repository that contains the snapshot `id`.
-fn assert_bash_completions(backup: &Backup, id: &str) {
-    std::fs::write(backup.path("script"), backup.run(&["completions", "bash"]).ok().stdout)
+fn assert_bash_completions(backup: &BackupFixture, id: &str) {
+    std::fs::write(backup.path("script"), backup.run(&["completions", "bash"]).assert_ok().stdout)
         .unwrap();
     // Completion reads only the cache, so it works without the repository.
     std::fs::remove_dir_all(backup.path("repository")).unwrap();
@@ -79,9 +83,9 @@ fn assert_bash_completions(backup: &Backup, id: &str) {
         ${BASH_REMATCH[1]} "$0" "$word" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
     for (line, expected) in cases {
         let mut bash = command("bash");
-        bash.args(["-c", script]).arg(etcdr()).arg(line).current_dir(backup.dir());
+        bash.args(["-c", script]).arg(etcdr_binary()).arg(line).current_dir(backup.dir());
         bash.env("HOME", backup.dir()).env("ETCDR_REPOSITORY", &backup.repository);
-        let output = finish(&mut bash, &[]).ok();
+        let output = run_to_exit(&mut bash, &[]).assert_ok();
         assert_eq!((output.stdout_text().trim(), &*output.stderr), (&*expected, ""), "{line}");
     }
 }
@@ -89,8 +93,8 @@ fn assert_bash_completions(backup: &Backup, id: &str) {
 #[test]
 #[ignore = "extended: slow"]
 fn corrupt_snapshot_is_reported_and_readable_keys_are_returned() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = super::archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = super::start_archiving(&mut backup, |_| ());
     // Incompressible data that fills seven zstd frames.
     etcdr_tests::workload::write_bulk(&cluster, 1, 28);
     cluster.ctl(&["put", "/z", "last"]);
@@ -98,27 +102,27 @@ fn corrupt_snapshot_is_reported_and_readable_keys_are_returned() {
     cluster.ctl(&["defrag", "--command-timeout=2m"]);
     let id = backup.save();
     cluster.ctl(&["put", "/later", "archived"]);
-    super::archived(&cluster, &agents);
+    super::wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let list = || backup.run(&["snapshot", "get", "latest", "/", "--prefix"]);
-    let total_lines = list().ok().stdout_text().lines().count();
+    let total_lines = list().assert_ok().stdout_text().lines().count();
 
-    let images = backup.objects().into_iter().filter(|key| key.contains("/images/"));
+    let images = backup.object_keys().into_iter().filter(|key| key.contains("/images/"));
     let (own_images, other_images): (Vec<_>, Vec<_>) = images.partition(|key| key.contains(&id));
-    other_images.iter().for_each(|key| std::fs::write(backup.object(key), "gone").unwrap());
-    let mut bytes = std::fs::read(backup.object(&own_images[0])).unwrap();
+    other_images.iter().for_each(|key| std::fs::write(backup.object_path(key), "gone").unwrap());
+    let mut bytes = std::fs::read(backup.object_path(&own_images[0])).unwrap();
     bytes[14 << 20] ^= 1;
-    std::fs::write(backup.object(&own_images[0]), bytes).unwrap();
+    std::fs::write(backup.object_path(&own_images[0]), bytes).unwrap();
 
-    let output = list().ends_with(20).saying(wording("get.unreadable-revisions"));
+    let output = list().assert_code(20).assert_stderr(wording("get.unreadable-revisions"));
     assert!((5..total_lines).contains(&output.stdout_text().lines().count()), "{output:?}");
 
     cluster.ctl(&["del", "/later", "/zz"]);
     backup
         .run(&["undelete", "now", "/z", "/later", "--yes"])
-        .ends_with(20)
-        .saying(wording("get.unreadable-revisions"));
+        .assert_code(20)
+        .assert_stderr(wording("get.unreadable-revisions"));
     assert_eq!(
         cluster.ctl(&["get", "/later", "/zz", "--print-value-only"]).trim(),
         "archived\nlast"

@@ -11,39 +11,41 @@ use std::time::{Duration, Instant};
 
 use chrono::Utc;
 use etcdr_agent::event::Event;
-use etcdr_agent::maintenance::{self, Members, Situation};
+use etcdr_agent::maintenance::{self, Members, RoundConditions};
 use etcdr_node::ConnectOptions;
-use etcdr_operations::capture::{self, AgreementPolicy, Always, Pace, SaveRequest, Saved};
+use etcdr_operations::capture::{
+    self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest,
+};
 use etcdr_repository::{Repository, SealOptions, Spool, StoreOptions};
 use etcdr_schemas::config::{AgreementConfig, BackOff, CaptureConfig, DefragmentConfig};
 use etcdr_schemas::units::{Size, Span};
-use etcdr_schemas::{ClusterName, Diagnose as _, Hidden, Progress};
-use etcdr_tests::backup::Backup;
+use etcdr_schemas::{ClusterName, Diagnose as _, NoProgress, Progress};
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::until;
-use etcdr_tests::s3::S3;
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
 use tokio::runtime::Runtime;
 
 /// Starts a member that stores `mebibytes` MiB of incompressible data.
-fn start_member_with_bulk_data(backup: &mut Backup, mebibytes: usize) -> Cluster {
+fn start_member_with_bulk_data(backup: &mut BackupFixture, mebibytes: usize) -> Cluster {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     write_bulk(&cluster, 77, mebibytes);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster
 }
 
 /// Takes a snapshot in this process, so that the test can set the pace and the spool.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 async fn save(
-    backup: &Backup,
+    backup: &BackupFixture,
     store_options: StoreOptions,
     cluster: &Cluster,
     pace: &Arc<Pace>,
     spool: Option<Spool>,
-) -> Result<Saved, etcdr_operations::Error> {
+) -> Result<SaveOutcome, etcdr_operations::Error> {
     static NEXT_NONCE: AtomicU32 = AtomicU32::new(0);
     let location = backup.repository.parse().unwrap();
     let repository = Repository::open(&location, &store_options).await.unwrap();
@@ -61,11 +63,11 @@ async fn save(
         files: Vec::new(),
         trigger: None,
         pace: Some(Arc::clone(pace)),
-        agreement: AgreementPolicy::of(&AgreementConfig::default(), true),
+        agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
 
-    let progress: Arc<dyn Progress> = Arc::new(Hidden);
-    let saved = capture::save(&repository, request, &Utc::now, &progress, &Always).await?;
+    let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+    let saved = capture::save(&repository, request, &Utc::now, &progress, &AlwaysCommit).await?;
     Ok(saved.into_iter().next().unwrap())
 }
 
@@ -80,9 +82,9 @@ fn capture_config() -> CaptureConfig {
 #[test]
 #[ignore = "extended: slow"]
 fn spool_ends_read_transaction_before_slow_upload_finishes() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     let env = s3.env(&s3.address);
-    let mut backup = Backup::at(&s3.url(), &env);
+    let mut backup = BackupFixture::with_repository(&s3.url(), &env);
     let cluster = start_member_with_bulk_data(&mut backup, 56);
     let store_options = || {
         let pairs = env.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
@@ -105,16 +107,20 @@ fn spool_ends_read_transaction_before_slow_upload_finishes() {
             let save_thread = scope
                 .spawn(|| runtime.block_on(save(&backup, store_options(), &cluster, &pace, spool)));
             let is_blocked = || s3.quirks.blocked_images.load(Ordering::Relaxed) > 0;
-            until("the upload is blocked", is_blocked, String::new);
+            wait_until("the upload is blocked", is_blocked, String::new);
             // The transaction time stops growing when the last byte has arrived from etcd.
             let hold_has_ended = || {
-                let before = pace.held();
+                let before = pace.stream_duration();
                 std::thread::sleep(Duration::from_millis(1));
-                pace.held() == before
+                pace.stream_duration() == before
             };
 
             if fits {
-                until("the transaction ends", || etcd_is_done() && hold_has_ended(), String::new);
+                wait_until(
+                    "the transaction ends",
+                    || etcd_is_done() && hold_has_ended(),
+                    String::new,
+                );
             } else {
                 // Long enough for etcd to send the remaining data, if the save were reading it.
                 std::thread::sleep(Duration::from_secs(2));
@@ -127,10 +133,10 @@ fn spool_ends_read_transaction_before_slow_upload_finishes() {
         });
     }
 
-    let ids = backup.ids();
+    let ids = backup.snapshot_ids();
     assert_eq!(ids.len(), 3);
     for id in ids {
-        backup.run(&["verify", &id, "--level", "content"]).ok();
+        backup.run(&["verify", &id, "--level", "content"]).assert_ok();
     }
     assert_eq!(directory.read_dir().unwrap().count(), 0);
 }
@@ -138,25 +144,25 @@ fn spool_ends_read_transaction_before_slow_upload_finishes() {
 #[test]
 #[ignore = "extended: slow"]
 fn snapshot_is_intact_after_concurrent_compaction_and_defragmentation() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_member_with_bulk_data(&mut backup, 12);
     let mut save_process = backup.spawn(&["snapshot", "save", "--rate-limit", "4MiB"]);
     let has_started = || cluster.metric(0, "grpc_server_started_total", &["\"Snapshot\""]) > 0.0;
-    until("the snapshot starts", has_started, || save_process.log());
+    wait_until("the snapshot starts", has_started, || save_process.log());
 
     let revision = cluster.revision().to_string();
-    assert!(save_process.alive(), "{}", save_process.log());
+    assert!(save_process.is_running(), "{}", save_process.log());
     cluster.ctl(&["compact", &revision]);
-    assert!(save_process.alive(), "{}", save_process.log());
+    assert!(save_process.is_running(), "{}", save_process.log());
     cluster.ctl(&["--command-timeout", "60s", "defrag"]);
 
     let code = save_process.wait();
     assert!(matches!(code, 0 | 3), "{}", save_process.log());
-    backup.run(&["verify", "latest", "--level", "structure"]).ok();
+    backup.run(&["verify", "latest", "--level", "structure"]).assert_ok();
 }
 
 /// Runs one round of defragmentation, and returns its messages and events.
-fn defragment(members: &Members, situation: Situation) -> (Vec<String>, Vec<Event>) {
+fn defragment(members: &Members, situation: RoundConditions) -> (Vec<String>, Vec<Event>) {
     let config = DefragmentConfig { pause: Span::seconds(0), ..DefragmentConfig::default() };
     let mut events = Vec::new();
     let round = Runtime::new().unwrap().block_on(maintenance::defragment(
@@ -176,9 +182,9 @@ fn members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down(
     cluster.ctl(&["del", "--prefix", "/registry/bulk/"]);
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
 
-    let members = Members::through(ConnectOptions::new(cluster.endpoint()));
-    let forced = Situation { is_mine: true, capturing: false, force: true };
-    let (messages, events) = defragment(&members, Situation { force: false, ..forced });
+    let members = Members::new(ConnectOptions::new(cluster.endpoint()));
+    let forced = RoundConditions { is_mine: true, capturing: false, force: true };
+    let (messages, events) = defragment(&members, RoundConditions { force: false, ..forced });
     assert!(
         events.is_empty() && messages == [wording("defragment.not-needed")],
         "{messages:?} {events:?}"
@@ -212,13 +218,13 @@ fn members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down(
 
 #[test]
 fn save_succeeds_with_unusable_spool_directory() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = start_member_with_bulk_data(&mut backup, 2);
     let pace = Pace::new(&capture_config(), None);
     let spool = Spool { directory: Path::new("/proc/none").to_owned(), max_size: 1 << 20 };
     let runtime = Runtime::new().unwrap();
     runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, Some(spool))).unwrap();
-    assert_eq!(backup.ids().len(), 1);
+    assert_eq!(backup.snapshot_ids().len(), 1);
 }
 
 mod timing {
@@ -226,24 +232,24 @@ mod timing {
 
     #[test]
     fn save_runs_at_the_rate_limit() {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let _cluster = start_member_with_bulk_data(&mut backup, 16);
 
         let started = Instant::now();
-        backup.run(&["snapshot", "save", "--rate-limit", "8MiB"]).ok();
+        backup.run(&["snapshot", "save", "--rate-limit", "8MiB"]).assert_ok();
         let seconds = started.elapsed().as_secs_f64();
         // etcd can finish early by the size of the buffers, at most 8 MiB. The save itself cannot,
         // because all data passes through the rate limiter.
         assert!((1.9..6.0).contains(&seconds), "{seconds}");
-        backup.run(&["verify", "latest", "--level", "content"]).ok();
+        backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
 
-        backup.run(&["snapshot", "save", "--rate-limit", "0"]).ends_with(2);
-        backup.run(&["snapshot", "save", "--rate-limit", "fast"]).ends_with(2);
+        backup.run(&["snapshot", "save", "--rate-limit", "0"]).assert_code(2);
+        backup.run(&["snapshot", "save", "--rate-limit", "fast"]).assert_code(2);
     }
 
     #[test]
     fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let cluster = start_member_with_bulk_data(&mut backup, 16);
         let slow = CaptureConfig {
             rate_limit: Some(Size::mib(4)),
@@ -260,15 +266,18 @@ mod timing {
         assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
         assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
 
-        assert_eq!(backup.ids(), Vec::<String>::new());
+        assert_eq!(backup.snapshot_ids(), Vec::<String>::new());
         let leftovers: Vec<_> =
-            backup.objects().into_iter().filter(|key| key.contains("image")).collect();
+            backup.object_keys().into_iter().filter(|key| key.contains("image")).collect();
         assert_eq!(leftovers, Vec::<String>::new());
 
         // The save succeeds with the default limits.
         let pace = Pace::new(&capture_config(), None);
         runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None)).unwrap();
-        assert_eq!(backup.ids().len(), 1);
-        assert!(pace.held() > Duration::ZERO && pace.held() < Duration::from_secs(30));
+        assert_eq!(backup.snapshot_ids().len(), 1);
+        assert!(
+            pace.stream_duration() > Duration::ZERO
+                && pace.stream_duration() < Duration::from_secs(30)
+        );
     }
 }

@@ -5,13 +5,13 @@
 
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, Extra};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::Value;
 
-use super::member_consistency::{value_in, with_a_dissenter};
+use super::member_consistency::{saved_value, start_inconsistent_cluster};
 
 /// Writes and compacts twice, so that etcd caches a hash that was computed against a previous
 /// compaction. Returns both compact revisions.
@@ -32,7 +32,7 @@ fn compact_twice(cluster: &Cluster) -> Vec<i64> {
         cluster.ctl_at(endpoint, &args).code == 0
     };
     let all_have_cached_hash = || cluster.endpoints.iter().all(has_cached_hash);
-    etcdr_tests::fleet::until("all keep the hash", all_have_cached_hash, String::new);
+    etcdr_tests::fleet::wait_until("all keep the hash", all_have_cached_hash, String::new);
     revisions
 }
 
@@ -43,20 +43,20 @@ fn hash_request_counts(cluster: &Cluster) -> Vec<f64> {
 }
 
 /// Takes a snapshot, and returns its manifest.
-fn save(backup: &Backup, extra_args: &[&str]) -> Value {
+fn save(backup: &BackupFixture, extra_args: &[&str]) -> Value {
     let report =
-        backup.run(&[&["snapshot", "save", "-o", "json"], extra_args].concat()).ok().json();
-    etcdr_tests::backup::assert_valid(&report);
+        backup.run(&[&["snapshot", "save", "-o", "json"], extra_args].concat()).assert_ok().json();
+    etcdr_tests::backup::assert_matches_schema(&report);
     report["manifest"].clone()
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn only_first_save_compares_in_full_and_manifest_records_the_method() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     let revisions = compact_twice(&cluster);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
     let before = hash_request_counts(&cluster);
     let first = save(&backup, &[]);
@@ -81,17 +81,17 @@ fn only_first_save_compares_in_full_and_manifest_records_the_method() {
     assert!(agreement.get("computed").is_none(), "{second}");
 
     let id = second["id"].as_str().unwrap();
-    let verified = backup.json(&["verify", id, "--level", "semantic"]);
+    let verified = backup.run_json(&["verify", id, "--level", "semantic"]);
     assert_eq!(verified["contents"]["hash_kv_matches"], Value::Null, "{verified}");
 
-    let text = backup.run(&["snapshot", "show", id]).ok().stdout_text();
+    let text = backup.run(&["snapshot", "show", id]).assert_ok().stdout_text();
     let row = text.lines().find(|line| line.starts_with(wording("show.members-compared"))).unwrap();
     assert!(
         row.contains(wording("show.last-full-comparison"))
             && row.contains(first["id"].as_str().unwrap()),
         "{row}"
     );
-    backup.run(&["audit", "--level", "manifest"]).ok();
+    backup.run(&["audit", "--level", "manifest"]).assert_ok();
 
     for (method, has_hash) in [("full", true), ("cached", false), ("none", false)] {
         let manifest = save(&backup, &["--agreement", method]);
@@ -103,16 +103,16 @@ fn only_first_save_compares_in_full_and_manifest_records_the_method() {
 #[test]
 #[ignore = "extended: slow"]
 fn restarted_members_compute_their_hash_only_once() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     let revisions = compact_twice(&cluster);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let first = save(&backup, &[]);
 
     let members = cluster.members.clone();
     drop(cluster);
-    let cluster = Cluster::boot(versions::newest(), members, Extra::default());
-    backup.watch(&cluster);
+    let cluster = Cluster::from_members(versions::newest(), members, ClusterSettings::default());
+    backup.use_cluster(&cluster);
 
     // The next save looks up the latest snapshot, and snapshots from the same second have no order.
     std::thread::sleep(std::time::Duration::from_secs(1));
@@ -135,10 +135,10 @@ fn restarted_members_compute_their_hash_only_once() {
 #[ignore = "extended: needs several etcd versions"]
 fn an_etcd_that_keeps_no_hashes_is_compared_once_a_day() {
     let version = versions::oldest();
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     assert_eq!(save(&backup, &[])["agreement"]["how"], "full");
 
     let before = hash_request_counts(&cluster);
@@ -157,35 +157,35 @@ fn an_etcd_that_keeps_no_hashes_is_compared_once_a_day() {
 #[ignore = "extended: slow"]
 fn cached_hashes_reveal_inconsistent_member() {
     let version = versions::newest();
-    let mut backup = Backup::new();
-    let cluster = with_a_dissenter(&mut backup, version);
+    let mut backup = BackupFixture::new();
+    let cluster = start_inconsistent_cluster(&mut backup, version);
     for key in ["/x", "/y"] {
         let revision = cluster.revision().to_string();
         cluster.ctl(&["put", key, "1"]);
         cluster.ctl(&["compact", &revision, "--physical"]);
     }
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
     let save = ["snapshot", "save", "--agreement", "cached", "-o", "json"];
     let reports_mismatch = || {
         let report = backup.run(&save).json();
         report["manifest"]["agreement"]["compared"]["dissented"].is_array()
     };
-    etcdr_tests::fleet::until("all keep the hash", reports_mismatch, String::new);
+    etcdr_tests::fleet::wait_until("all keep the hash", reports_mismatch, String::new);
 
     let dissenter = &cluster.endpoints[2];
-    let output = backup.run(&[&save[..], &["--endpoints", dissenter]].concat()).ends_with(3);
-    let report = output.saying(wording("save.hash-mismatch")).json();
+    let output = backup.run(&[&save[..], &["--endpoints", dissenter]].concat()).assert_code(3);
+    let report = output.assert_stderr(wording("save.hash-mismatch")).json();
     let compared = &report["manifest"]["agreement"]["compared"];
     assert_eq!(compared["agreed"].as_array().unwrap().len(), 2, "{report}");
     assert_eq!(compared["dissented"].as_array().unwrap().len(), 1, "{report}");
     assert!(report["manifest"].get("hash_kv").is_none(), "{report}");
-    assert_eq!(value_in(&backup, &report), "agreed", "the majority is saved");
+    assert_eq!(saved_value(&backup, &report), "agreed", "the majority is saved");
 
     // After a mismatch, every save compares in full by default until the members agree again.
     let auto = ["snapshot", "save", "-o", "json"];
     for _ in 0..2 {
-        let report = backup.run(&auto).ends_with(3).json();
+        let report = backup.run(&auto).assert_code(3).json();
         assert_eq!(report["manifest"]["agreement"]["how"], "full", "{report}");
     }
 }

@@ -6,10 +6,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::grpc::{Answer, GrpcProxy};
-use etcdr_tests::process::Said;
+use etcdr_tests::grpc::{CallFault, GrpcProxy};
+use etcdr_tests::process::CommandOutput;
 use etcdr_tests::wording::wording;
 use etcdr_tests::{versions, workload};
 use serde_json::Value;
@@ -18,13 +18,13 @@ use serde_json::Value;
 const MAX_SAVE_DURATION: Duration = Duration::from_secs(15);
 
 /// The ways in which a call can fail: five gRPC errors, and no response at all.
-const FAILURES: [Answer; 6] = [
-    Answer::Error(14, "etcdserver: no leader"),
-    Answer::Error(7, "etcdserver: permission denied"),
-    Answer::Error(12, "unknown method"),
-    Answer::Error(2, "context deadline exceeded"),
-    Answer::Error(16, "etcdserver: invalid auth token"),
-    Answer::Hangs,
+const FAILURES: [CallFault; 6] = [
+    CallFault::Error(14, "etcdserver: no leader"),
+    CallFault::Error(7, "etcdserver: permission denied"),
+    CallFault::Error(12, "unknown method"),
+    CallFault::Error(2, "context deadline exceeded"),
+    CallFault::Error(16, "etcdserver: invalid auth token"),
+    CallFault::Hangs,
 ];
 
 /// The optional gRPC calls, each with the name under which the manifest records its failure.
@@ -43,7 +43,7 @@ fn unanswered_questions(manifest: &Value) -> Vec<&str> {
 }
 
 /// Takes a snapshot with a full hash comparison, using the proxy as the only endpoint.
-fn save(backup: &Backup, proxy: &GrpcProxy) -> Said {
+fn save(backup: &BackupFixture, proxy: &GrpcProxy) -> CommandOutput {
     let save = ["snapshot", "save", "--agreement", "full", "--output", "json"];
     backup.run(&[&save[..], &["--endpoints", &proxy.endpoint]].concat())
 }
@@ -51,20 +51,20 @@ fn save(backup: &Backup, proxy: &GrpcProxy) -> Said {
 #[test]
 #[ignore = "extended: slow"]
 fn save_succeeds_when_any_optional_request_fails() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     workload::write(&cluster, 6, 4);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
 
-    let report = save(&backup, &proxy).ok().json();
+    let report = save(&backup, &proxy).assert_ok().json();
     assert!(report["manifest"].get("unasked").is_none(), "{report}");
 
     for (call, question) in OPTIONAL_CALLS {
         for failure in FAILURES {
-            proxy.answer(&[(call, failure)]);
+            proxy.set_faults(&[(call, failure)]);
             let started = Instant::now();
-            let output = save(&backup, &proxy).ends_with(3);
+            let output = save(&backup, &proxy).assert_code(3);
             assert!(
                 started.elapsed() < MAX_SAVE_DURATION,
                 "{call} {failure:?}: {:?}",
@@ -80,7 +80,7 @@ fn save_succeeds_when_any_optional_request_fails() {
             assert!(manifest.get("suspect").is_none(), "{call} {failure:?}: {report}");
             assert!(!manifest["warnings"].as_array().unwrap().is_empty(), "{report}");
             let id = manifest["id"].as_str().unwrap();
-            backup.run(&["verify", id, "--level", "semantic"]).ok();
+            backup.run(&["verify", id, "--level", "semantic"]).assert_ok();
         }
     }
 }
@@ -88,20 +88,21 @@ fn save_succeeds_when_any_optional_request_fails() {
 #[test]
 #[ignore = "extended: slow"]
 fn save_succeeds_when_all_optional_requests_fail() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
 
     for failure in FAILURES {
         let rules: Vec<_> = OPTIONAL_CALLS.iter().map(|(call, _)| (*call, failure)).collect();
-        proxy.answer(&[&rules[..], &[("Watch", failure)]].concat());
+        proxy.set_faults(&[&rules[..], &[("Watch", failure)]].concat());
         let started = Instant::now();
-        let output = backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]).ends_with(3);
+        let output =
+            backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]).assert_code(3);
         assert!(started.elapsed() < MAX_SAVE_DURATION, "{failure:?}: {:?}", started.elapsed());
         assert!(output.stderr.contains(wording("save.alarms-unknown")), "{output:?}");
 
-        let report = backup.json(&["snapshot", "show", output.stdout_text().trim()]);
+        let report = backup.run_json(&["snapshot", "show", output.stdout_text().trim()]);
         let manifest = &report["manifest"];
         let expected = ["status", "linearizable_read", "alarms", "members"];
         assert_eq!(unanswered_questions(manifest), expected, "{failure:?}: {report}");
@@ -109,15 +110,15 @@ fn save_succeeds_when_all_optional_requests_fail() {
     }
 
     // If the snapshot call itself is denied, the save fails and names the required role.
-    proxy.answer(&[("Snapshot", FAILURES[1])]);
+    proxy.set_faults(&[("Snapshot", FAILURES[1])]);
     let denied = backup.run(&["snapshot", "save", "--endpoints", &proxy.endpoint]);
-    denied.ends_with(1).saying(wording("etcd.root-role-needed"));
+    denied.assert_code(1).assert_stderr(wording("etcd.root-role-needed"));
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn config_check_warns_about_optional_requests_and_fails_on_required_ones() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
     let file = backup.path("check.yaml");
@@ -144,26 +145,26 @@ fn config_check_warns_about_optional_requests_and_fails_on_required_ones() {
         ("Range", "etcd.quorum"),
         ("HashKV", "etcd.rights"),
     ] {
-        for failure in [FAILURES[1], Answer::Hangs] {
-            proxy.answer(&[(call, failure)]);
+        for failure in [FAILURES[1], CallFault::Hangs] {
+            proxy.set_faults(&[(call, failure)]);
             assert_eq!(check_result(name), "warning", "{call} {failure:?}");
         }
     }
 
-    proxy.answer(&[("Snapshot", FAILURES[1])]);
+    proxy.set_faults(&[("Snapshot", FAILURES[1])]);
     assert_eq!(check_result("etcd.rights"), "failed");
-    proxy.answer(&[]);
+    proxy.set_faults(&[]);
     assert_eq!(check_result("etcd.rights"), "passed");
 }
 
 #[test]
 fn failed_login_does_not_block_save_when_auth_is_disabled() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     let proxy = GrpcProxy::start(cluster.endpoint().trim_start_matches("http://"));
 
-    for failure in [FAILURES[0], FAILURES[2], Answer::Hangs] {
-        proxy.answer(&[("Authenticate", failure)]);
+    for failure in [FAILURES[0], FAILURES[2], CallFault::Hangs] {
+        proxy.set_faults(&[("Authenticate", failure)]);
         let save = ["snapshot", "save", "--user", "root:x", "--endpoints", &proxy.endpoint];
         let output = backup.run(&save);
         assert!(matches!(output.code, 0 | 3), "{failure:?}: {output:?}");

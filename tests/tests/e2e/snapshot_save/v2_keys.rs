@@ -3,8 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use etcdr_tests::backup::{Backup, assert_valid};
-use etcdr_tests::etcd::{Cluster, Extra};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::{skip, versions};
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ const V2_KEYS: &str = "etcd.v2_keys";
 const EMPTY: &str = "snapshot.empty";
 
 /// Starts a member that serves the v2 API, if an etcd before 3.6 is installed.
-fn start_v2_member(backup: &mut Backup, snapshot_count: u32) -> Option<Cluster> {
+fn start_v2_member(backup: &mut BackupFixture, snapshot_count: u32) -> Option<Cluster> {
     let mut installed = versions::versions().iter();
     let Some(version) = installed.rfind(|version| ["3.4", "3.5"].contains(&&*version.minor()))
     else {
@@ -20,9 +20,9 @@ fn start_v2_member(backup: &mut Backup, snapshot_count: u32) -> Option<Cluster> 
         return None;
     };
     let server_args = vec!["--enable-v2".to_owned(), format!("--snapshot-count={snapshot_count}")];
-    let extra = Extra { server_args, ..Extra::default() };
-    let cluster = Cluster::new_with(version, 1, &backup.dir().join("live"), extra);
-    backup.watch(&cluster);
+    let extra = ClusterSettings { server_args, ..ClusterSettings::default() };
+    let cluster = Cluster::with_settings(version, 1, &backup.dir().join("live"), extra);
+    backup.use_cluster(&cluster);
     Some(cluster)
 }
 
@@ -36,10 +36,10 @@ fn put_v2_key(cluster: &Cluster) {
 
 /// Runs a command that must exit with `code`, and returns its validated JSON report.
 #[track_caller]
-fn json_report(backup: &Backup, command_line: &str, code: i32) -> Value {
+fn json_report(backup: &BackupFixture, command_line: &str, code: i32) -> Value {
     let args: Vec<_> = command_line.split(' ').chain(["--output", "json"]).collect();
-    let report = backup.run(&args).ends_with(code).json();
-    assert_valid(&report);
+    let report = backup.run(&args).assert_code(code).json();
+    assert_matches_schema(&report);
     report
 }
 
@@ -56,7 +56,7 @@ fn missing_key_codes(list: &Value) -> Vec<&str> {
 
 #[test]
 fn a_save_and_a_restore_report_v2_keys_and_an_empty_snapshot() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let Some(cluster) = start_v2_member(&mut backup, 10_000) else { return };
     let restore =
         |dir: &str, code| json_report(&backup, &format!("restore latest --data-dir {dir}"), code);
@@ -84,7 +84,7 @@ fn a_save_and_a_restore_report_v2_keys_and_an_empty_snapshot() {
 fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
     // With the lower count, a raft snapshot follows the v2 write.
     for snapshot_count in [10_000, 2] {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let Some(mut cluster) = start_v2_member(&mut backup, snapshot_count) else { return };
         cluster.ctl(&["put", "a", "1"]);
         backup.save();
@@ -113,7 +113,7 @@ fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
 #[test]
 #[ignore = "extended: runs a drill"]
 fn drill_of_cluster_with_v2_keys_passes_with_warnings() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let Some(cluster) = start_v2_member(&mut backup, 10_000) else { return };
     put_v2_key(&cluster);
     json_report(&backup, "snapshot save", 3);

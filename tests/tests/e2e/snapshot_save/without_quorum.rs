@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, MemberAt, free_port, initial_cluster};
-use etcdr_tests::fleet::until;
-use etcdr_tests::process::{self, Running};
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, TestMember, free_port, initial_cluster};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::process::{self, BackgroundProcess};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
@@ -26,7 +26,7 @@ fn unanswered_questions(report: &Value) -> Vec<&str> {
 #[test]
 #[ignore = "extended: slow"]
 fn member_restarted_without_quorum_is_saved_by_importing_its_database() {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/the/last", "1"]);
     // etcd commits its database ten times a second, and also before it defragments.
@@ -39,42 +39,42 @@ fn member_restarted_without_quorum_is_saved_by_importing_its_database() {
     let dir = members[0].data_dir.display().to_string();
     let mut etcd = process::command(versions::newest().tool("etcd"));
     etcd.args(["--name", &member.name, "--data-dir", &dir, "--listen-client-urls", &client_url]);
-    etcd.args(["--advertise-client-urls", &client_url, "--listen-peer-urls", &member.peer]);
-    etcd.args(["--initial-advertise-peer-urls", &member.peer]);
+    etcd.args(["--advertise-client-urls", &client_url, "--listen-peer-urls", &member.peer_url]);
+    etcd.args(["--initial-advertise-peer-urls", &member.peer_url]);
     etcd.args(["--initial-cluster", &initial_cluster(&members)]);
-    let alone = Running::start(&mut etcd, &backup.dir().join("alone.log"));
+    let alone = BackgroundProcess::start(&mut etcd, &backup.dir().join("alone.log"));
     let is_electing = || alone.log().contains("elect");
-    until("it looks for the others", is_electing, || alone.log());
+    wait_until("it looks for the others", is_electing, || alone.log());
 
-    let output = backup.run(&["snapshot", "save", "--endpoints", &client_url]).ends_with(1);
+    let output = backup.run(&["snapshot", "save", "--endpoints", &client_url]).assert_code(1);
     output
-        .saying(wording("etcd.member-not-serving"))
-        .saying("snapshot import DATA-DIR/member/snap/db");
+        .assert_stderr(wording("etcd.member-not-serving"))
+        .assert_stderr("snapshot import DATA-DIR/member/snap/db");
 
     drop(alone);
-    backup.run(&["snapshot", "import", &format!("{dir}/member/snap/db")]).ends_with(3);
-    backup.run(&["verify", "latest", "--level", "semantic"]).ok();
-    let text = backup.run(&["inspect", "latest"]).ok().stdout_text();
+    backup.run(&["snapshot", "import", &format!("{dir}/member/snap/db")]).assert_code(3);
+    backup.run(&["verify", "latest", "--level", "semantic"]).assert_ok();
+    let text = backup.run(&["inspect", "latest"]).assert_ok().stdout_text();
     assert!(text.contains("/the"), "{text}");
 }
 
 /// Returns the index of the member that is the leader.
-pub(crate) fn leader(cluster: &Cluster) -> usize {
+pub(crate) fn leader_index(cluster: &Cluster) -> usize {
     let is_leader = |endpoint: &String| {
-        let status = cluster.ask_at(endpoint, &["endpoint", "status"]);
+        let status = cluster.ctl_json_at(endpoint, &["endpoint", "status"]);
         status[0]["Status"]["leader"] == status[0]["Status"]["header"]["member_id"]
     };
     cluster.endpoints.iter().position(is_leader).expect("a leader")
 }
 
 fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
 
     let client_url = format!("http://127.0.0.1:{}", free_port());
-    let learner = MemberAt::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
-    cluster.ctl(&["member", "add", "m9", "--learner", "--peer-urls", &learner.peer]);
+    let learner = TestMember::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
+    cluster.ctl(&["member", "add", "m9", "--learner", "--peer-urls", &learner.peer_url]);
     let all_members = [&cluster.members[..], std::slice::from_ref(&learner)].concat();
 
     let mut etcd = process::command(cluster.version.tool("etcd"));
@@ -82,28 +82,28 @@ fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
     etcd.args(["--name", "m9", "--data-dir", &dir, "--initial-cluster-state", "existing"]);
     etcd.args([
         "--listen-peer-urls",
-        &learner.peer,
+        &learner.peer_url,
         "--initial-advertise-peer-urls",
-        &learner.peer,
+        &learner.peer_url,
     ]);
     etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
     etcd.args(["--initial-cluster", &initial_cluster(&all_members)]);
-    let _etcd = Running::start(&mut etcd, &backup.dir().join("m9.log"));
+    let _etcd = BackgroundProcess::start(&mut etcd, &backup.dir().join("m9.log"));
     let has_caught_up = || {
         let output = cluster.ctl_at(&client_url, &["endpoint", "status", "-w", "json"]);
         output.code == 0 && output.json()[0]["Status"]["header"]["revision"] == 2
     };
-    until("the learner has caught up", has_caught_up, String::new);
+    wait_until("the learner has caught up", has_caught_up, String::new);
 
     let save = ["snapshot", "save", "--stall-timeout", "5s", "-o", "json"];
     let output = backup.run(&[&save[..], &["--endpoints", &client_url]].concat());
     if version.text().starts_with("3.4.") {
         // etcd 3.4 does not serve snapshots from a learner, not even to etcdctl.
-        output.ends_with(1);
+        output.assert_code(1);
         return;
     }
 
-    let report = output.ends_with(3).json();
+    let report = output.assert_code(3).json();
     assert!(report["manifest"].get("suspect").is_none(), "{report}");
     assert_eq!(
         unanswered_questions(&report),
@@ -111,7 +111,7 @@ fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
         "{report}"
     );
     let id = report["manifest"]["id"].as_str().unwrap();
-    backup.run(&["verify", id, "--level", "semantic"]).ok();
+    backup.run(&["verify", id, "--level", "semantic"]).assert_ok();
 }
 test_each_version!(save_from_learner_behaves_like_etcdctl);
 
@@ -119,19 +119,19 @@ mod timing {
     use super::*;
 
     fn save_without_quorum_is_fast_and_records_unanswered_requests(version: &EtcdVersion) {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let mut cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));
         cluster.ctl(&["put", "/a", "1"]);
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
 
-        let leader = leader(&cluster);
+        let leader = leader_index(&cluster);
         let survivor = (0..3).find(|number| *number != leader).unwrap();
         let other_follower =
             (0..3).find(|number| *number != leader && *number != survivor).unwrap();
         cluster.kill_member(other_follower);
 
         // With one of three members down, the save warns, but the snapshot is not suspect.
-        let report = backup.run(&["snapshot", "save", "-o", "json"]).ends_with(3).json();
+        let report = backup.run(&["snapshot", "save", "-o", "json"]).assert_code(3).json();
         assert!(report["manifest"].get("suspect").is_none(), "{report}");
         assert_eq!(unanswered_questions(&report), ["member_status"], "{report}");
 
@@ -140,13 +140,13 @@ mod timing {
         let no_quorum = wording_with("status.no-quorum", &[&1, &3]);
         for phase in ["at once", "later"] {
             let started = Instant::now();
-            let output = backup.run(&["snapshot", "save", "-o", "json"]).ends_with(3);
+            let output = backup.run(&["snapshot", "save", "-o", "json"]).assert_code(3);
             assert!(
                 started.elapsed() < MAX_SAVE_DURATION,
                 "{phase} {version:?}: {:?}",
                 started.elapsed()
             );
-            let output = output.saying(&no_quorum);
+            let output = output.assert_stderr(&no_quorum);
             let report = output.json();
             let suspect = report["manifest"]["suspect"][0].as_str().unwrap();
             assert!(suspect.contains(&no_quorum), "{report}");
@@ -156,17 +156,18 @@ mod timing {
             assert_eq!(report["manifest"]["members"].as_array().unwrap().len(), 3, "{report}");
 
             let id = report["manifest"]["id"].as_str().unwrap();
-            let output = backup.run(&["verify", id, "--level", "semantic"]).ends_with(3);
-            output.saying(&wording_with("snapshot.suspect", &[&no_quorum]));
+            let output = backup.run(&["verify", id, "--level", "semantic"]).assert_code(3);
+            output.assert_stderr(&wording_with("snapshot.suspect", &[&no_quorum]));
 
             let has_no_leader = || {
-                let status = cluster.ask_at(&cluster.endpoints[survivor], &["endpoint", "status"]);
+                let status =
+                    cluster.ctl_json_at(&cluster.endpoints[survivor], &["endpoint", "status"]);
                 status[0]["Status"]["leader"].as_u64().unwrap_or(0) == 0
             };
-            until("it forgets its leader", has_no_leader, String::new);
+            wait_until("it forgets its leader", has_no_leader, String::new);
         }
 
-        let text = backup.run(&["snapshot", "show"]).ok().stdout_text();
+        let text = backup.run(&["snapshot", "show"]).assert_ok().stdout_text();
         assert!(text.contains(wording("show.unknown")) && text.contains("alarms"), "{text}");
     }
     test_each_version!(save_without_quorum_is_fast_and_records_unanswered_requests);

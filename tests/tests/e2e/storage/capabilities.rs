@@ -3,48 +3,51 @@
 
 use std::sync::atomic::Ordering;
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::quirks::Refusal;
-use etcdr_tests::s3::S3;
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::quirks::RejectionRule;
+use etcdr_tests::s3::S3Server;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::Method;
 
 /// Imports the shared test snapshot.
-fn import(backup: &Backup) -> etcdr_tests::process::Said {
-    let source = Source::of(versions::newest());
+fn import(backup: &BackupFixture) -> etcdr_tests::process::CommandOutput {
+    let source = SourceSnapshot::for_version(versions::newest());
     backup.run(&["snapshot", "import", &source.file.display().to_string()])
 }
 
 /// Returns a fixture that points to the S3 server, without running `init`.
-fn uninitialized_fixture(s3: &S3) -> Backup {
-    let mut backup = Backup::without_repository();
+fn uninitialized_fixture(s3: &S3Server) -> BackupFixture {
+    let mut backup = BackupFixture::without_repository();
     for (name, value) in s3.env(&s3.address) {
-        backup.set(name, &value);
+        backup.set_env(name, &value);
     }
-    backup.set("ETCDR_REPOSITORY", &s3.url());
+    backup.set_env("ETCDR_REPOSITORY", &s3.url());
     backup
 }
 
 #[test]
 fn second_init_fails_even_without_conditional_writes() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     s3.quirks.ignores_condition.store(true, Ordering::Relaxed);
     let backup = uninitialized_fixture(&s3);
     let recipient = backup.recipient();
     backup
         .run(&["init", "--recipient", &recipient])
-        .ends_with(3)
-        .saying(wording("repository.single-writer"));
+        .assert_code(3)
+        .assert_stderr(wording("repository.single-writer"));
 
     let other = backup.path("other");
-    backup.run(&["keygen", "--dir", &other]).ok();
+    backup.run(&["keygen", "--dir", &other]).assert_ok();
     let other = format!("{other}/recipient.txt");
-    backup.run(&["init", "--recipient", &other]).ends_with(1).saying(wording("repository.exists"));
+    backup
+        .run(&["init", "--recipient", &other])
+        .assert_code(1)
+        .assert_stderr(wording("repository.exists"));
 
-    import(&backup).ok();
-    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    import(&backup).assert_ok();
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
     let audit = backup.run(&["audit", "--dry-run"]);
     let audit = if audit.code == 2 { backup.run(&["audit"]) } else { audit };
     assert!(audit.stderr.contains("store.unconditional"), "{}", audit.stderr);
@@ -52,12 +55,12 @@ fn second_init_fails_even_without_conditional_writes() {
 
 #[test]
 fn init_records_support_for_conditional_writes() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     let backup = uninitialized_fixture(&s3);
     let recipient = backup.recipient();
-    backup.run(&["init", "--recipient", &recipient]).ok();
+    backup.run(&["init", "--recipient", &recipient]).assert_ok();
 
-    let file = s3.bucket().join("etcd/etcdr.json");
+    let file = s3.bucket_dir().join("etcd/etcdr.json");
     let info: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
     assert_eq!(info["conditional_writes"], true);
 }
@@ -71,90 +74,93 @@ fn upload_checksums_are_sent_if_required_and_omitted_if_rejected() {
         ("a retention, and no conditions of writes", true, false, false),
         ("neither checksums nor conditions", false, true, false),
     ] {
-        let s3 = S3::start();
-        s3.quirks.wants_checksum.store(requires_checksum, Ordering::Relaxed);
-        s3.quirks.refuses_checksum.store(rejects_checksum, Ordering::Relaxed);
-        s3.quirks.refuses_condition.store(!has_conditional_writes, Ordering::Relaxed);
+        let s3 = S3Server::start();
+        s3.quirks.requires_checksum.store(requires_checksum, Ordering::Relaxed);
+        s3.quirks.rejects_checksum.store(rejects_checksum, Ordering::Relaxed);
+        s3.quirks.rejects_condition.store(!has_conditional_writes, Ordering::Relaxed);
 
         let backup = uninitialized_fixture(&s3);
         let code = if has_conditional_writes { 0 } else { 3 };
         let output = backup.run(&["init", "--recipient", &backup.recipient()]);
         assert_eq!(output.code, code, "{name}: {output:?}");
 
-        import(&backup).ok();
-        import(&backup).ok();
-        backup.run(&["verify", "latest", "--level", "content"]).ok();
-        backup.run(&["prune", "--keep-last", "1"]).ok();
-        assert_eq!(backup.ids().len(), 1, "{name}: one of two was deleted");
+        import(&backup).assert_ok();
+        import(&backup).assert_ok();
+        backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
+        backup.run(&["prune", "--keep-last", "1"]).assert_ok();
+        assert_eq!(backup.snapshot_ids().len(), 1, "{name}: one of two was deleted");
     }
 }
 
 #[test]
 fn delayed_listing_is_not_reported_as_missing_snapshot() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let _cluster = crate::one_member_cluster(&mut backup);
     let id = backup.save();
-    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
+    backup.run(&["verify", "latest", "--level", "manifest"]).assert_ok();
 
-    s3.quirks.lists_late.store(true, Ordering::Relaxed);
-    let output =
-        backup.run(&["verify", "latest"]).ends_with(21).saying(wording("snapshot.not-listed-yet"));
+    s3.quirks.hides_manifests.store(true, Ordering::Relaxed);
+    let output = backup
+        .run(&["verify", "latest"])
+        .assert_code(21)
+        .assert_stderr(wording("snapshot.not-listed-yet"));
     assert!(
         output.stderr.contains(&id) && !output.stderr.contains(wording("snapshot.missing")),
         "{}",
         output.stderr
     );
 
-    s3.quirks.lists_late.store(false, Ordering::Relaxed);
-    backup.run(&["verify", "latest", "--level", "manifest"]).ok();
+    s3.quirks.hides_manifests.store(false, Ordering::Relaxed);
+    backup.run(&["verify", "latest", "--level", "manifest"]).assert_ok();
 }
 
 #[test]
 fn snapshot_data_is_stored_once_without_delete_permission() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-    s3.quirks.refuse(Some(Refusal {
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    s3.quirks.set_rejection(Some(RejectionRule {
         method: Some(Method::DELETE),
-        part: "",
+        uri_contains: "",
         status: 403,
         code: "AccessDenied",
-        more: "",
+        extra_xml: "",
     }));
 
-    import(&backup).ok();
-    let images: Vec<_> = s3.objects().into_iter().filter(|key| key.contains("/images/")).collect();
+    import(&backup).assert_ok();
+    let images: Vec<_> =
+        s3.object_keys().into_iter().filter(|key| key.contains("/images/")).collect();
     assert!(matches!(images.as_slice(), [image] if image.ends_with(".part")), "{images:?}");
-    backup.run(&["verify", "latest", "--level", "content"]).ok();
-    backup.run(&["audit"]).ok();
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
+    backup.run(&["audit"]).assert_ok();
 
     // Once deletes are permitted, garbage collection must still keep the snapshot data.
-    s3.quirks.refuse(None);
+    s3.quirks.set_rejection(None);
     let _ = backup.run(&["prune", "--keep-last", "5", "--grace", "0s"]);
-    backup.run(&["verify", "latest", "--level", "content"]).ok();
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
 }
 
 /// Ceph denies access to missing objects under the policies in `examples/s3`.
 #[test]
 fn denied_object_counts_as_missing_if_it_is_not_listed() {
-    let s3 = S3::start();
-    s3.quirks.denies_absent.store(true, Ordering::Relaxed);
+    let s3 = S3Server::start();
+    s3.quirks.denies_missing_objects.store(true, Ordering::Relaxed);
     let backup = uninitialized_fixture(&s3);
 
-    backup.run(&["snapshot", "list"]).ends_with(10).saying(wording("repository.missing"));
-    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
-    import(&backup).ok();
-    backup.run(&["verify", "latest", "--level", "content"]).ok();
-    backup.run(&["audit"]).ok();
-    backup.run(&["prune", "--keep-last", "1"]).ok();
+    backup.run(&["snapshot", "list"]).assert_code(10).assert_stderr(wording("repository.missing"));
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
+    import(&backup).assert_ok();
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
+    backup.run(&["audit"]).assert_ok();
+    backup.run(&["prune", "--keep-last", "1"]).assert_ok();
 
     // An object that exists but cannot be read is still reported as denied.
-    s3.quirks.refuse(Some(Refusal {
+    s3.quirks.set_rejection(Some(RejectionRule {
         method: Some(Method::GET),
-        part: "etcdr.json",
+        uri_contains: "etcdr.json",
         status: 403,
         code: "AccessDenied",
-        more: "",
+        extra_xml: "",
     }));
-    backup.run(&["snapshot", "list"]).ends_with(1).saying(wording("storage.denied"));
+    backup.run(&["snapshot", "list"]).assert_code(1).assert_stderr(wording("storage.denied"));
 }

@@ -4,17 +4,17 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::quirks::Refusal;
-use etcdr_tests::s3::S3;
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::quirks::RejectionRule;
+use etcdr_tests::s3::S3Server;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use hyper::Method;
 
 /// Imports the shared test snapshot.
-fn import(backup: &Backup) -> etcdr_tests::process::Said {
-    let source = Source::of(versions::newest());
+fn import(backup: &BackupFixture) -> etcdr_tests::process::CommandOutput {
+    let source = SourceSnapshot::for_version(versions::newest());
     backup.run(&["snapshot", "import", &source.file.display().to_string()])
 }
 
@@ -105,50 +105,54 @@ fn error_cases() -> Vec<ErrorCase> {
 
 #[test]
 fn storage_error_codes_map_to_message_and_advice() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
 
     for (status, code, more, exit_code, message, advice) in error_cases() {
-        let refusal = Refusal { method: None, part: "", status, code, more };
-        s3.quirks.refuse(Some(refusal));
+        let refusal =
+            RejectionRule { method: None, uri_contains: "", status, code, extra_xml: more };
+        s3.quirks.set_rejection(Some(refusal));
         let started = Instant::now();
-        let output =
-            backup.run(&["snapshot", "list"]).ends_with(exit_code).saying(message).saying(advice);
+        let output = backup
+            .run(&["snapshot", "list"])
+            .assert_code(exit_code)
+            .assert_stderr(message)
+            .assert_stderr(advice);
         assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
         assert!(!output.stderr.contains("169.254"), "{}", output.stderr);
         assert!(started.elapsed() < Duration::from_secs(10), "{code} is not tried again");
     }
 
     // If only one kind of request is denied, the error names that request.
-    s3.quirks.refuse(Some(Refusal {
+    s3.quirks.set_rejection(Some(RejectionRule {
         method: Some(Method::GET),
-        part: "list-type",
+        uri_contains: "list-type",
         status: 403,
         code: "AccessDenied",
-        more: "",
+        extra_xml: "",
     }));
     backup
         .run(&["snapshot", "list"])
-        .ends_with(1)
-        .saying("list")
-        .saying(wording("storage.denied"))
-        .saying(wording("storage.denied-advice"));
+        .assert_code(1)
+        .assert_stderr("list")
+        .assert_stderr(wording("storage.denied"))
+        .assert_stderr(wording("storage.denied-advice"));
 
-    s3.quirks.refuse(None);
-    backup.run(&["snapshot", "list"]).ok();
+    s3.quirks.set_rejection(None);
+    backup.run(&["snapshot", "list"]).assert_ok();
 }
 
 #[test]
 fn archive_storage_class_is_not_reported_as_corruption() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-    import(&backup).ok();
-    s3.quirks.refuse(Some(Refusal {
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    import(&backup).assert_ok();
+    s3.quirks.set_rejection(Some(RejectionRule {
         method: Some(Method::GET),
-        part: "/images/",
+        uri_contains: "/images/",
         status: 403,
         code: "InvalidObjectState",
-        more: "<StorageClass>GLACIER</StorageClass>",
+        extra_xml: "<StorageClass>GLACIER</StorageClass>",
     }));
 
     let output = backup.run(&["verify", "latest"]);
@@ -158,43 +162,43 @@ fn archive_storage_class_is_not_reported_as_corruption() {
 
 #[test]
 fn conflicting_write_is_retried() {
-    let s3 = S3::start();
-    s3.quirks.conflicts.store(true, Ordering::Relaxed);
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-    import(&backup).ok();
-    assert_eq!(backup.ids().len(), 1);
+    let s3 = S3Server::start();
+    s3.quirks.reports_conflicts.store(true, Ordering::Relaxed);
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    import(&backup).assert_ok();
+    assert_eq!(backup.snapshot_ids().len(), 1);
 }
 
 #[test]
 fn missing_credentials_error_does_not_mention_metadata_url() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-    backup.unset("AWS_ACCESS_KEY_ID");
-    backup.unset("AWS_SECRET_ACCESS_KEY");
-    backup.set("AWS_METADATA_ENDPOINT", "http://127.0.0.1:1");
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    backup.unset_env("AWS_ACCESS_KEY_ID");
+    backup.unset_env("AWS_SECRET_ACCESS_KEY");
+    backup.set_env("AWS_METADATA_ENDPOINT", "http://127.0.0.1:1");
 
     for (disabled, reason) in [
         ("false", wording("storage.no-instance-credentials")),
         ("true", "AWS_EC2_METADATA_DISABLED"),
     ] {
-        backup.set("AWS_EC2_METADATA_DISABLED", disabled);
+        backup.set_env("AWS_EC2_METADATA_DISABLED", disabled);
         let output = backup
             .run(&["snapshot", "list"])
-            .ends_with(1)
-            .saying(wording("storage.no-credentials"));
+            .assert_code(1)
+            .assert_stderr(wording("storage.no-credentials"));
         assert!(output.stderr.contains("AWS_ACCESS_KEY_ID"), "{}", output.stderr);
         assert!(!output.stderr.contains("127.0.0.1:1/"), "{}", output.stderr);
-        let _ = output.saying(reason);
+        let _ = output.assert_stderr(reason);
     }
 }
 
 /// The environment contains unrelated credentials, over which the file must take precedence.
 #[test]
 fn credentials_file_formats_are_parsed_and_errors_name_the_line() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
-    backup.set("AWS_ACCESS_KEY_ID", "other");
-    backup.set("AWS_SECRET_ACCESS_KEY", "other");
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    backup.set_env("AWS_ACCESS_KEY_ID", "other");
+    backup.set_env("AWS_SECRET_ACCESS_KEY", "other");
 
     let lines: String =
         s3.env(&s3.address).iter().map(|(name, value)| format!("{name}={value}\n")).collect();
@@ -215,15 +219,15 @@ fn credentials_file_formats_are_parsed_and_errors_name_the_line() {
         std::fs::write(backup.path("store.yaml"), config).unwrap();
         let output = backup.run(&["--config", &backup.path("store.yaml"), "snapshot", "list"]);
         assert_eq!(output.code, code, "{text}: {output:?}");
-        let _ = output.saying(message);
+        let _ = output.assert_stderr(message);
     }
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn malformed_aws_variables_are_trimmed_or_rejected_by_name() {
-    let s3 = S3::start();
-    let backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let env: Vec<(&str, String)> = s3.env(&s3.address);
     let value = |name: &str| env.iter().find(|(variable, _)| *variable == name).unwrap().1.clone();
 
@@ -231,25 +235,29 @@ fn malformed_aws_variables_are_trimmed_or_rejected_by_name() {
         for (before, after) in [("", "\n"), ("", "\r\n"), (" ", " "), ("\t", ""), ("\u{feff}", "")]
         {
             let mut backup = fixture_with_env(&backup, &env);
-            backup.set(name, &format!("{before}{}{after}", value(name)));
-            backup.run(&["snapshot", "list"]).ok();
+            backup.set_env(name, &format!("{before}{}{after}", value(name)));
+            backup.run(&["snapshot", "list"]).assert_ok();
         }
 
         let mut backup = fixture_with_env(&backup, &env);
-        backup.set(name, "hunter2\n2");
-        let output = backup.run(&["snapshot", "list"]).ends_with(2).saying(name);
+        backup.set_env(name, "hunter2\n2");
+        let output = backup.run(&["snapshot", "list"]).assert_code(2).assert_stderr(name);
         assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
     }
 
     let mut backup = fixture_with_env(&backup, &env);
-    backup.set("AWS_ENDPOINT_URL", &s3.address);
-    backup.run(&["snapshot", "list"]).ends_with(2).saying("AWS_ENDPOINT_URL").saying("https://");
+    backup.set_env("AWS_ENDPOINT_URL", &s3.address);
+    backup
+        .run(&["snapshot", "list"])
+        .assert_code(2)
+        .assert_stderr("AWS_ENDPOINT_URL")
+        .assert_stderr("https://");
 }
 
 /// A value that comes from a file or a ConfigMap often ends with a newline.
 #[test]
 fn whitespace_around_environment_variables_is_ignored() {
-    let (mut backup, id) = crate::place_with_snapshot(versions::newest());
+    let (mut backup, id) = crate::backup_with_snapshot(versions::newest());
     for (name, value) in [
         ("ETCDR_CLUSTER", "default\n"),
         ("ETCDR_CONFIG", "/dev/null\r\n"),
@@ -257,18 +265,18 @@ fn whitespace_around_environment_variables_is_ignored() {
         ("ETCDR_PUBLIC_KEY", "\n"),
         ("ETCDCTL_ENDPOINTS", "\t127.0.0.1:1\n"),
     ] {
-        backup.set(name, value);
-        let output = backup.run(&["verify", "latest", "--level", "content"]).ok();
+        backup.set_env(name, value);
+        let output = backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
         assert!(output.stdout_text().contains(&id), "{name}: {output:?}");
     }
 
-    backup.run(&["snapshot", "save"]).ends_with(1).saying(" 127.0.0.1:1:");
+    backup.run(&["snapshot", "save"]).assert_code(1).assert_stderr(" 127.0.0.1:1:");
 }
 
 /// A path that cannot be a directory gets a different error than a directory that does not exist.
 #[test]
 fn invalid_repository_path_is_not_reported_as_missing() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     std::fs::write(backup.path("file"), "").unwrap();
     let long_path = backup.path(&"a".repeat(300));
 
@@ -277,24 +285,24 @@ fn invalid_repository_path_is_not_reported_as_missing() {
             let args = [command, &["--repository", &path]].concat();
             backup
                 .run(&args)
-                .ends_with(1)
-                .saying(wording("storage.invalid-path"))
-                .saying(wording("storage.invalid-path-advice"));
+                .assert_code(1)
+                .assert_stderr(wording("storage.invalid-path"))
+                .assert_stderr(wording("storage.invalid-path-advice"));
         }
     }
 
     let missing = backup.path("missing");
-    let output = backup.run(&["snapshot", "list", "--repository", &missing]).ends_with(10);
-    output.saying(wording("storage.no-directory"));
+    let output = backup.run(&["snapshot", "list", "--repository", &missing]).assert_code(10);
+    output.assert_stderr(wording("storage.no-directory"));
 }
 
 /// Returns a new fixture for the same S3 repository, with unmodified environment variables.
-fn fixture_with_env(backup: &Backup, env: &[(&str, String)]) -> Backup {
-    let mut fixture = Backup::without_repository();
+fn fixture_with_env(backup: &BackupFixture, env: &[(&str, String)]) -> BackupFixture {
+    let mut fixture = BackupFixture::without_repository();
     for (name, value) in env {
-        fixture.set(name, value);
+        fixture.set_env(name, value);
     }
-    fixture.set("ETCDR_REPOSITORY", &format!("s3://{}/etcd", etcdr_tests::s3::BUCKET));
+    fixture.set_env("ETCDR_REPOSITORY", &format!("s3://{}/etcd", etcdr_tests::s3::BUCKET));
     let _ = backup;
     fixture
 }

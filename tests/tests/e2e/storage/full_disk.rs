@@ -2,29 +2,29 @@
 //!
 //! The file system is mounted in a user and mount namespace.
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::free_port;
-use etcdr_tests::process::Said;
-use etcdr_tests::source::Source;
+use etcdr_tests::process::CommandOutput;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-use crate::{in_namespace, place_with_snapshot};
+use crate::{backup_with_snapshot, run_in_namespace};
 
 /// Runs a shell script with a file system of `size` mounted at `small/`. `$1` is the etcdr binary.
 /// Returns `None` if namespaces are unavailable.
-fn on_small_disk(backup: &Backup, size: &str, script: &str) -> Option<Said> {
+fn on_small_disk(backup: &BackupFixture, size: &str, script: &str) -> Option<CommandOutput> {
     std::fs::create_dir_all(backup.path("small")).unwrap();
     let script = format!("mount -t tmpfs -o size={size} none small || exit 99\n{script}");
-    in_namespace(backup, &script)
+    run_in_namespace(backup, &script)
 }
 
 #[test]
 fn a_repository_on_a_full_disk_gets_no_manifest() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let bulk = etcdr_tests::workload::Rng(31).bytes(4 << 20);
     std::fs::write(backup.path("filler"), bulk).unwrap();
-    let file = Source::of(versions::newest()).file.display().to_string();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let recipient = backup.recipient();
 
     for filler_kib in ["4064", "4080", "4092"] {
@@ -41,7 +41,7 @@ fn a_repository_on_a_full_disk_gets_no_manifest() {
         );
 
         let Some(output) = on_small_disk(&backup, "4m", &script) else { return };
-        let output = output.ends_with(1);
+        let output = output.assert_code(1);
         assert!(output.stderr.to_lowercase().contains("space"), "{}", output.stderr);
         assert_eq!(output.stdout_text().trim(), "", "left behind on the full disk");
     }
@@ -50,10 +50,10 @@ fn a_repository_on_a_full_disk_gets_no_manifest() {
 /// The disk has no free byte, yet each deletion must still be recorded in the deletion log.
 #[test]
 fn on_a_full_disk_snapshots_can_be_deleted_and_pruned() {
-    let backup = Backup::without_repository();
+    let backup = BackupFixture::without_repository();
     let bulk = etcdr_tests::workload::Rng(32).bytes(8 << 20);
     std::fs::write(backup.path("filler"), bulk).unwrap();
-    let file = Source::of(versions::newest()).file.display().to_string();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let recipient = backup.recipient();
 
     for command in ["prune --keep-last 1 --grace 0", "snapshot delete --yes --force \"$old\""] {
@@ -71,37 +71,37 @@ fn on_a_full_disk_snapshots_can_be_deleted_and_pruned() {
         );
 
         let Some(output) = on_small_disk(&backup, "8m", &script) else { return };
-        let manifest_count = output.ok().stdout_text();
+        let manifest_count = output.assert_ok().stdout_text();
         assert_eq!(manifest_count.trim(), "1", "{command}");
     }
 }
 
 #[test]
 fn restore_checks_free_space_before_writing() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     let script = "\"$1\" restore latest --name m0 --data-dir small/m0 \
          --initial-cluster m0=http://127.0.0.1:1
          code=$?; find small -mindepth 1; exit $code";
     let Some(output) = on_small_disk(&backup, "1m", script) else { return };
-    let output = output.ends_with(1).saying(wording("restore.free-space"));
+    let output = output.assert_code(1).assert_stderr(wording("restore.free-space"));
     assert_eq!(output.stdout_text().trim(), "", "left behind");
 }
 
 #[test]
 fn an_export_to_a_full_disk_leaves_no_file() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     let script =
         "\"$1\" snapshot export latest small/out.db; code=$?; find small -mindepth 1; exit $code";
     let Some(output) = on_small_disk(&backup, "200k", script) else { return };
-    let output = output.ends_with(1).saying("space");
+    let output = output.assert_code(1).assert_stderr("space");
     assert_eq!(output.stdout_text().trim(), "", "left behind");
 }
 
 /// Small Helm charts use a 100 MB volume. etcd must start on the restored data and accept writes.
 #[test]
 fn small_database_is_restored_and_runs_on_100_mb_volume() {
-    let backup = Backup::without_repository();
-    let file = Source::of(versions::newest()).file.display().to_string();
+    let backup = BackupFixture::without_repository();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let [peer, client] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
     let script = format!(
         "PATH={}:$PATH; export ETCDCTL_API=3
@@ -119,14 +119,14 @@ fn small_database_is_restored_and_runs_on_100_mb_volume() {
     );
 
     let Some(output) = on_small_disk(&backup, "100000000", &script) else { return };
-    output.ok();
+    output.assert_ok();
 }
 
 /// A rebuild needs twice the database's size in free space, and checks this before it writes.
 #[test]
 fn rebuild_requires_free_space_for_two_databases() {
-    let (backup, _) = place_with_snapshot(versions::newest());
-    let database_bytes = Source::of(versions::newest()).bytes().len() as u64;
+    let (backup, _) = backup_with_snapshot(versions::newest());
+    let database_bytes = SourceSnapshot::for_version(versions::newest()).bytes().len() as u64;
     // Enough for the database, the 64 MB WAL and etcd's additions, but not for a second database.
     let size = ((72 << 20) + database_bytes / 4 * 7).to_string();
     let script = "restore() {
@@ -139,6 +139,6 @@ fn rebuild_requires_free_space_for_two_databases() {
         exit $code";
 
     let Some(output) = on_small_disk(&backup, &size, script) else { return };
-    let output = output.ends_with(1).saying(wording("restore.free-space"));
+    let output = output.assert_code(1).assert_stderr(wording("restore.free-space"));
     assert_eq!(output.stdout_text().trim(), "", "left behind");
 }

@@ -5,18 +5,18 @@ use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 
 use crate::one_member_cluster;
 
 /// Returns a fixture whose commands find no system CA certificates.
-fn without_system_certificates() -> Backup {
-    let mut backup = Backup::without_repository();
+fn without_system_certificates() -> BackupFixture {
+    let mut backup = BackupFixture::without_repository();
     std::fs::create_dir(backup.path("no-certificates")).unwrap();
-    backup.set("SSL_CERT_DIR", &backup.path("no-certificates"));
-    backup.set("SSL_CERT_FILE", "/dev/null");
+    backup.set_env("SSL_CERT_DIR", &backup.path("no-certificates"));
+    backup.set_env("SSL_CERT_FILE", "/dev/null");
     backup
 }
 
@@ -31,16 +31,16 @@ fn only_https_needs_a_ca() {
         (Some(&certs.server), &[], 2),
     ];
     for (certificate, flags, exit_code) in cases {
-        let s3 = S3::start_with(Arc::new(|_, _| None), certificate);
+        let s3 = S3Server::start_with(Arc::new(|_, _| None), certificate);
         let mut backup = without_system_certificates();
-        backup.set("ETCDR_REPOSITORY", &s3.url());
+        backup.set_env("ETCDR_REPOSITORY", &s3.url());
         for (name, value) in s3.env(&s3.address) {
-            backup.set(name, &value);
+            backup.set_env(name, &value);
         }
 
         let recipient = backup.recipient();
-        backup.run(&[&["init", "--recipient", &recipient], flags].concat()).ends_with(exit_code);
-        assert_eq!(s3.objects().is_empty(), exit_code != 0, "{flags:?}");
+        backup.run(&[&["init", "--recipient", &recipient], flags].concat()).assert_code(exit_code);
+        assert_eq!(s3.object_keys().is_empty(), exit_code != 0, "{flags:?}");
     }
 }
 
@@ -68,12 +68,12 @@ fn azure_and_google_cloud_storage_need_no_ca_over_http() {
     for (repository, endpoint, token) in cases {
         let (url, requests) = start_http_server();
         let mut backup = without_system_certificates();
-        backup.set(endpoint, &url);
+        backup.set_env(endpoint, &url);
         // With a token and without signatures, no metadata service is contacted.
-        backup.set(token, "test-token");
-        backup.set("AZURE_SKIP_SIGNATURE", "true");
-        backup.set("GOOGLE_SKIP_SIGNATURE", "true");
-        backup.set("AZURE_STORAGE_ACCOUNT_NAME", "account");
+        backup.set_env(token, "test-token");
+        backup.set_env("AZURE_SKIP_SIGNATURE", "true");
+        backup.set_env("GOOGLE_SKIP_SIGNATURE", "true");
+        backup.set_env("AZURE_STORAGE_ACCOUNT_NAME", "account");
 
         let output = backup.run(&["snapshot", "list", "--repository", repository]);
         assert!(requests.try_recv().is_ok(), "{repository}: {output:?}");
@@ -84,7 +84,7 @@ fn azure_and_google_cloud_storage_need_no_ca_over_http() {
 fn a_heartbeat_needs_no_ca_over_http() {
     let (url, requests) = start_http_server();
     let mut backup = without_system_certificates();
-    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
     let cluster = one_member_cluster(&mut backup);
     let config = serde_json::json!({
         "etcd": {"endpoint": cluster.endpoint()},

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::json;
@@ -13,8 +13,8 @@ use self::Step::{
     Compact, Elect, KillMembers, KillWriter, Mount, Reload, RestartWriter, StopStandbys, Unmount,
     Write,
 };
-use super::{durable_revision, lease, streaming};
-use crate::snapshot_save::without_quorum::leader;
+use super::{archiving_agent, durable_revision, grant_lease};
+use crate::snapshot_save::without_quorum::leader_index;
 
 /// A takeover period longer than any test, so that no agent stores changes due to a takeover.
 const TAKEOVER_PERIOD: &str = "30m";
@@ -46,7 +46,7 @@ enum Step {
 
 /// A cluster and its agents, to which a test applies steps.
 struct Scenario {
-    backup: Backup,
+    backup: BackupFixture,
     cluster: Cluster,
     /// The agents in rank order. The first agent is the initial writer.
     agents: Vec<Agent>,
@@ -68,13 +68,13 @@ fn check_scenario(members: usize, agents: usize, interval: &str, steps: &[Step])
 
 impl Scenario {
     fn start(members: usize, agents: usize, interval: &str) -> Self {
-        let mut backup = Backup::new();
+        let mut backup = BackupFixture::new();
         let cluster =
             Cluster::new(versions::newest(), members, &PathBuf::from(backup.path("live")));
         cluster.ctl(&["put", "/a", "1"]);
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
 
-        let leader = leader(&cluster);
+        let leader = leader_index(&cluster);
         let mut ranked_members: Vec<_> = (0..members).collect();
         ranked_members
             .sort_by_cached_key(|member| (*member == leader, member_id(&cluster, *member)));
@@ -108,13 +108,17 @@ impl Scenario {
             RestartWriter => {
                 let agent = &mut self.agents[0];
                 agent.start(&self.backup);
-                until("the agent archives", || durable_revision(agent).is_some(), || agent.said());
+                wait_until(
+                    "the agent archives",
+                    || durable_revision(agent).is_some(),
+                    || agent.log(),
+                );
                 self.agent_members[0] = Some(self.ranked_members[0]);
             }
             StopStandbys => {
                 for (agent, member) in self.agents.iter_mut().zip(&mut self.agent_members).skip(1) {
                     agent.process().signal("TERM");
-                    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+                    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
                     *member = None;
                 }
             }
@@ -129,11 +133,11 @@ impl Scenario {
     fn assert_restorable(&self) {
         let Self { backup, agents, written_revisions, .. } = self;
         let value = |name: &str| backup.run(&["snapshot", "get", name, "/k"]).stdout_text();
-        let logs = || agents.iter().map(Agent::said).collect();
+        let logs = || agents.iter().map(Agent::log).collect();
 
         for revision in written_revisions.iter().rev() {
             let is_restorable = || value(&format!("@r{revision}")).trim() == revision.to_string();
-            until(&format!("revision {revision} can be restored"), is_restorable, logs);
+            wait_until(&format!("revision {revision} can be restored"), is_restorable, logs);
         }
 
         assert_eq!(
@@ -142,8 +146,8 @@ impl Scenario {
             "{}",
             logs()
         );
-        assert_eq!(backup.json(&["stream", "status"])["gaps"], json!([]), "{}", logs());
-        let verified = backup.json(&["verify", "--stream", "--level", "content"]);
+        assert_eq!(backup.run_json(&["stream", "status"])["gaps"], json!([]), "{}", logs());
+        let verified = backup.run_json(&["verify", "--stream", "--level", "content"]);
         assert_eq!(verified["findings"], json!([]), "{}", logs());
     }
 
@@ -163,12 +167,12 @@ impl Scenario {
         let first = cluster.revision() + 1;
         cluster.ctl(&["put", "/k", &first.to_string()]);
         cluster.ctl(&["put", "/k", &(first + 1).to_string()]);
-        cluster.ctl(&["put", "/k", &(first + 2).to_string(), &lease(cluster)]);
+        cluster.ctl(&["put", "/k", &(first + 2).to_string(), &grant_lease(cluster)]);
         self.written_revisions.extend(first..=first + 2);
 
         let have_read = || before.iter().all(|(member, count)| ttl_requests(*member) > *count);
-        let logs = || self.agents.iter().map(Agent::said).collect();
-        until("the agents have read the changes", have_read, logs);
+        let logs = || self.agents.iter().map(Agent::log).collect();
+        wait_until("the agents have read the changes", have_read, logs);
     }
 
     fn make_first_member_leader(&self) {
@@ -176,41 +180,43 @@ impl Scenario {
         let agent = &self.agents[0];
         let id = format!("{:x}", member_id(cluster, self.ranked_members[0]));
         let is_leader = || {
-            cluster.ctl_at(&cluster.endpoints[leader(cluster)], &["move-leader", &id]);
+            cluster.ctl_at(&cluster.endpoints[leader_index(cluster)], &["move-leader", &id]);
             let status = agent.status();
             let mut members = status["members"].as_array().into_iter().flatten();
             members.any(|member| member["own"] == true && member["leader"] == true)
         };
-        until("the agent sees that its member leads", is_leader, || agent.status().to_string());
+        wait_until("the agent sees that its member leads", is_leader, || {
+            agent.status().to_string()
+        });
     }
 
     fn reload(&mut self) {
         let agent = &mut self.agents[0];
         let reloads = |agent: &Agent| {
-            let metrics = agent.get("/metrics").1;
+            let metrics = agent.http_get("/metrics").1;
             let counter = metrics.lines().filter(|line| line.starts_with("etcdr_config_reloads"));
             counter.collect::<String>()
         };
 
         let before = reloads(agent);
         agent.process().signal("HUP");
-        until("the agent reloads", || reloads(agent) != before, || agent.said());
+        wait_until("the agent reloads", || reloads(agent) != before, || agent.log());
     }
 }
 
 fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    let status = cluster.ask_at(&cluster.endpoints[member], &["endpoint", "status"]);
+    let status = cluster.ctl_json_at(&cluster.endpoints[member], &["endpoint", "status"]);
     status[0]["Status"]["header"]["member_id"].as_u64().unwrap()
 }
 
 /// Starts an agent for `member`, and waits until the agent is archiving.
-fn start_agent(backup: &Backup, cluster: &Cluster, member: usize, interval: &str) -> Agent {
-    let mut agent = streaming(backup, &format!("a{member}"), &cluster.endpoints[member]);
+fn start_agent(backup: &BackupFixture, cluster: &Cluster, member: usize, interval: &str) -> Agent {
+    let mut agent = archiving_agent(backup, &format!("a{member}"), &cluster.endpoints[member]);
     agent.config["agent"]["takeover"] = TAKEOVER_PERIOD.into();
     agent.config["stream"]["interval"] = interval.into();
-    agent.write();
+    agent.write_config();
     agent.start(backup);
-    until("the agent archives", || durable_revision(&agent).is_some(), || agent.said());
+    wait_until("the agent archives", || durable_revision(&agent).is_some(), || agent.log());
     agent
 }
 
@@ -225,7 +231,7 @@ fn a_reload_after_a_compaction_loses_nothing() {
 fn changes_are_buffered_while_storage_and_etcd_are_both_down() {
     let mut scenario = Scenario::start(1, 1, "60s");
     [Write, Unmount, KillMembers].into_iter().for_each(|step| scenario.run(step));
-    scenario.agents[0].says(wording("stream.buffering"));
+    scenario.agents[0].wait_for_log(wording("stream.buffering"));
     [Reload, Mount].into_iter().for_each(|step| scenario.run(step));
 
     scenario.assert_restorable();
@@ -265,11 +271,11 @@ fn a_restart_of_the_writer_during_a_compaction_leaves_no_gap() {
 #[ignore = "extended: three members"]
 fn single_agent_on_leader_archives_without_waiting_for_takeover() {
     let mut scenario = Scenario::start(3, 0, "1s");
-    let leader = leader(&scenario.cluster);
+    let leader = leader_index(&scenario.cluster);
 
     let agent = start_agent(&scenario.backup, &scenario.cluster, leader, "1s");
 
-    assert_eq!(agent.status()["stream"]["writes"], true, "{}", agent.said());
+    assert_eq!(agent.status()["stream"]["writes"], true, "{}", agent.log());
     scenario.agents.push(agent);
     scenario.run(Write);
     scenario.assert_restorable();

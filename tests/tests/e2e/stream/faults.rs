@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcdr_node::{Client, ConnectOptions};
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::{Said, notice};
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::{CommandOutput, notice_text};
 use etcdr_tests::proxy::{Fault, Proxy};
-use etcdr_tests::s3::S3;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
 use etcdr_tests::{rounds, versions};
@@ -21,13 +21,14 @@ use futures_util::{StreamExt as _, stream};
 use serde_json::Value;
 
 use super::outages::spooled_files;
-use super::retention::Later;
-use super::stored_segments::{packed, replace_in_header};
+use super::retention::FutureClock;
+use super::stored_segments::{build_merged_archive, replace_in_header};
 use super::{
-    archived, archiving, durable_revision, grant_lease_with_ttl, in_a_second, is_writer, lease,
-    lease_counts_by_ttl, restore_with_etcdutl, restored, segments, streaming, write_changes,
+    archiving_agent, durable_revision, grant_lease, grant_lease_with_ttl, is_writer,
+    lease_counts_by_ttl, mark_point_in_time, restore_exact, restore_with_etcdutl, segment_keys,
+    start_archiving, wait_for_archive, write_changes,
 };
-use crate::hash_of;
+use crate::reported_hash_kv;
 
 /// Corrupts a file by flipping one bit in its middle.
 fn flip_middle_bit(file: &Path) {
@@ -38,12 +39,12 @@ fn flip_middle_bit(file: &Path) {
 }
 
 /// Returns the path of the snapshot data of the snapshot `id`.
-fn snapshot_data_path(backup: &Backup, id: &str) -> PathBuf {
+fn snapshot_data_path(backup: &BackupFixture, id: &str) -> PathBuf {
     let is_snapshot_data = |key: &String| !key.contains("/manifests/") && key.contains(id);
-    backup.object(&backup.objects().into_iter().find(is_snapshot_data).unwrap())
+    backup.object_path(&backup.object_keys().into_iter().find(is_snapshot_data).unwrap())
 }
 
-fn restore(backup: &Backup, target_name: &str, args: &[&str]) -> Said {
+fn restore(backup: &BackupFixture, target_name: &str, args: &[&str]) -> CommandOutput {
     let dir = backup.path(target_name);
     backup.run(&[&["restore"], args, &["--data-dir", &dir, "--name", "m0"]].concat())
 }
@@ -51,16 +52,16 @@ fn restore(backup: &Backup, target_name: &str, args: &[&str]) -> Said {
 #[test]
 #[ignore = "extended: slow"]
 fn point_in_time_is_built_from_newest_intact_snapshot() {
-    let (backup, cluster, last) = packed();
+    let (backup, cluster, last) = build_merged_archive();
     let live_hash = cluster.hash_kv(last)[0];
     let newest = backup.save();
 
     // A snapshot folded from the change archive is no base for a point in time.
-    backup.run(&["stream", "fold", "now"]).ok();
+    backup.run(&["stream", "fold", "now"]).assert_ok();
     flip_middle_bit(&snapshot_data_path(&backup, &newest));
-    let receipt = restored(&backup, "now", "earlier");
-    assert_eq!(hash_of(&receipt), live_hash);
-    assert!(notice(&receipt, "archive.snapshot_skipped").contains(&newest), "{receipt}");
+    let receipt = restore_exact(&backup, "now", "earlier");
+    assert_eq!(reported_hash_kv(&receipt), live_hash);
+    assert!(notice_text(&receipt, "archive.snapshot_skipped").contains(&newest), "{receipt}");
 
     // The other commands that build a point in time also skip the corrupt snapshot.
     let name = format!("@r{last}");
@@ -72,37 +73,37 @@ fn point_in_time_is_built_from_newest_intact_snapshot() {
         (&["verify", &name], 3),
         (&["stream", "fold", &name], 3),
     ] {
-        backup.run(args).ends_with(code).saying(&skipped_warning);
+        backup.run(args).assert_code(code).assert_stderr(&skipped_warning);
     }
-    let bytes = backup.run(&["snapshot", "export", &name, "-"]).ends_with(3).stdout;
+    let bytes = backup.run(&["snapshot", "export", &name, "-"]).assert_code(3).stdout;
     assert!(bytes == std::fs::read(&file).unwrap(), "{} bytes", bytes.len());
 
     // With a corrupt segment too, the point in time cannot be built. Only a fallback succeeds.
-    let pack = backup.object(&segments(&backup, "packs")[0]);
+    let pack = backup.object_path(&segment_keys(&backup, "packs")[0]);
     flip_middle_bit(&pack);
-    restore(&backup, "none", &["now"]).ends_with(20).saying(&newest);
-    let output = restore(&backup, "fallback", &["now", "--fallback", "-o", "json"]).ends_with(3);
-    output.with_notice("fallback.earlier_revision");
+    restore(&backup, "none", &["now"]).assert_code(20).assert_stderr(&newest);
+    let output = restore(&backup, "fallback", &["now", "--fallback", "-o", "json"]).assert_code(3);
+    output.assert_notice("fallback.earlier_revision");
 }
 
 /// An agent that is killed while it deletes merged short segments leaves some of them behind.
 #[test]
 #[ignore = "extended: slow"]
 fn leftover_short_segments_are_harmless_and_replace_corrupt_pack() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         config["stream"]["pack"] = "12s".into();
     });
 
     // An agent merges no segments until it has determined that it is the writer.
-    until("it writes", || is_writer(&agents[0]), || agents[0].said());
+    wait_until("it writes", || is_writer(&agents[0]), || agents[0].log());
     let mut short_segments = BTreeMap::new();
     let mut revisions = Vec::new();
     let mut put = || {
         cluster.ctl(&["put", "/a", "2"]);
-        let last = archived(&cluster, &agents);
-        for key in segments(&backup, "live") {
-            let bytes = std::fs::read(backup.object(&key)).unwrap();
+        let last = wait_for_archive(&cluster, &agents);
+        for key in segment_keys(&backup, "live") {
+            let bytes = std::fs::read(backup.object_path(&key)).unwrap();
             short_segments.insert(key, bytes);
         }
         revisions.push(last);
@@ -110,23 +111,23 @@ fn leftover_short_segments_are_harmless_and_replace_corrupt_pack() {
 
     put();
     put();
-    let point_in_time = in_a_second();
+    let point_in_time = mark_point_in_time();
     put();
-    until("a pack", || !segments(&backup, "packs").is_empty(), || agents[0].said());
+    wait_until("a pack", || !segment_keys(&backup, "packs").is_empty(), || agents[0].log());
     agents[0].kill();
     for key in short_segments.keys() {
-        std::fs::remove_file(backup.object(key)).unwrap();
+        std::fs::remove_file(backup.object_path(key)).unwrap();
     }
 
     let last = cluster.revision();
     let restored_revision = |target_name: &str| {
-        restored(&backup, &point_in_time, target_name)["plan"]["revision"].clone()
+        restore_exact(&backup, &point_in_time, target_name)["plan"]["revision"].clone()
     };
     assert_eq!(restored_revision("pack"), revisions[1]);
     let put_back_short_segments = |count: usize| {
         for (key, bytes) in short_segments.iter().take(count) {
-            std::fs::create_dir_all(backup.object(key).parent().unwrap()).unwrap();
-            std::fs::write(backup.object(key), bytes).unwrap();
+            std::fs::create_dir_all(backup.object_path(key).parent().unwrap()).unwrap();
+            std::fs::write(backup.object_path(key), bytes).unwrap();
         }
     };
     put_back_short_segments(1);
@@ -134,22 +135,22 @@ fn leftover_short_segments_are_harmless_and_replace_corrupt_pack() {
     put_back_short_segments(short_segments.len());
     assert_eq!(restored_revision("all"), revisions[1]);
 
-    let pack = backup.object(&segments(&backup, "packs")[0]);
+    let pack = backup.object_path(&segment_keys(&backup, "packs")[0]);
     let intact = std::fs::read(&pack).unwrap();
     let mut bytes = intact.clone();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&pack, bytes).unwrap();
-    let receipt = restored(&backup, "now", "damaged");
-    assert_eq!(hash_of(&receipt), cluster.hash_kv(last)[0]);
-    notice(&receipt, "archive.segment_skipped");
+    let receipt = restore_exact(&backup, "now", "damaged");
+    assert_eq!(reported_hash_kv(&receipt), cluster.hash_kv(last)[0]);
+    notice_text(&receipt, "archive.segment_skipped");
     assert_eq!(restored_revision("damaged-then"), revisions[1]);
 
     // Without the short segments, the change times are unknown. The restore must fail
     // rather than pick an earlier revision.
     for key in short_segments.keys() {
-        std::fs::remove_file(backup.object(key)).unwrap();
+        std::fs::remove_file(backup.object_path(key)).unwrap();
     }
-    restore(&backup, "none", &[&point_in_time, "--dry-run"]).ends_with(20);
+    restore(&backup, "none", &[&point_in_time, "--dry-run"]).assert_code(20);
     put_back_short_segments(short_segments.len());
 
     // Corrupt a header field that cannot be checked against the segment's records.
@@ -158,12 +159,12 @@ fn leftover_short_segments_are_harmless_and_replace_corrupt_pack() {
     let mut corrupt = intact;
     corrupt[hash_offset + 40] ^= 1;
     std::fs::write(&pack, corrupt).unwrap();
-    assert_eq!(hash_of(&restored(&backup, "now", "head")), cluster.hash_kv(last)[0]);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "head")), cluster.hash_kv(last)[0]);
 
     // If the pack and the last short segment are both missing, the point in time is not covered.
     std::fs::remove_file(&pack).unwrap();
-    std::fs::remove_file(backup.object(short_segments.keys().last().unwrap())).unwrap();
-    restore(&backup, "none", &[&point_in_time, "--dry-run"]).ends_with(21);
+    std::fs::remove_file(backup.object_path(short_segments.keys().last().unwrap())).unwrap();
+    restore(&backup, "none", &[&point_in_time, "--dry-run"]).assert_code(21);
 }
 
 /// The timeline record is the oldest object in the change archive, so a bucket lifecycle rule
@@ -171,9 +172,9 @@ fn leftover_short_segments_are_harmless_and_replace_corrupt_pack() {
 #[test]
 #[ignore = "extended: slow"]
 fn lost_timeline_record_loses_no_recovery_point() {
-    let (mut backup, cluster, last) = packed();
-    let record = backup.objects().into_iter().find(|key| key.contains("/histories/")).unwrap();
-    let record = backup.object(&record);
+    let (mut backup, cluster, last) = build_merged_archive();
+    let record = backup.object_keys().into_iter().find(|key| key.contains("/histories/")).unwrap();
+    let record = backup.object_path(&record);
     let intact = std::fs::read(&record).unwrap();
     let hash_at = |revision: i64| cluster.hash_kv(revision)[0];
 
@@ -185,43 +186,43 @@ fn lost_timeline_record_loses_no_recovery_point() {
     for (case, inject) in defects {
         std::fs::write(&record, &intact).unwrap();
         inject();
-        assert_eq!(hash_of(&restored(&backup, "now", case)), hash_at(last), "{case}");
+        assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", case)), hash_at(last), "{case}");
         let name = format!("@r{}", last - 9);
-        let receipt = restored(&backup, &name, &format!("{case}-earlier"));
+        let receipt = restore_exact(&backup, &name, &format!("{case}-earlier"));
         assert_eq!(receipt["plan"]["revision"], last - 9, "{case}");
         let report = backup.run(&["verify", "--stream", "--level", "manifest"]);
-        assert!(report.saying("stream.record").code != 20, "{case}");
+        assert!(report.assert_stderr("stream.record").code != 20, "{case}");
     }
 
     // An agent continues the timeline and writes the record again.
-    backup.watch(&cluster);
-    let mut agents = [streaming(&backup, "two", cluster.endpoint())];
+    backup.use_cluster(&cluster);
+    let mut agents = [archiving_agent(&backup, "two", cluster.endpoint())];
     agents[0].start(&backup);
     cluster.ctl(&["put", "/later", "1"]);
-    let last = archived(&cluster, &agents);
-    assert_eq!(hash_of(&restored(&backup, "now", "later")), hash_at(last));
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "later")), hash_at(last));
     let timeline_count =
-        || backup.objects().iter().filter(|key| key.contains("/histories/")).count();
-    assert_eq!(timeline_count(), 1, "{}", agents[0].said());
-    let report = backup.json(&["verify", "--stream", "--level", "content"]);
+        || backup.object_keys().iter().filter(|key| key.contains("/histories/")).count();
+    assert_eq!(timeline_count(), 1, "{}", agents[0].log());
+    let report = backup.run_json(&["verify", "--stream", "--level", "content"]);
     assert_eq!(report["findings"], serde_json::json!([]), "{report:#}");
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn now_resolves_to_snapshot_newer_than_change_archive() {
-    let (backup, cluster, last) = packed();
+    let (backup, cluster, last) = build_merged_archive();
     cluster.ctl(&["put", "/later", "1"]);
     backup.save();
-    let now = restored(&backup, "now", "now");
+    let now = restore_exact(&backup, "now", "now");
     assert_eq!(now["plan"]["revision"], last + 1);
-    assert_eq!(hash_of(&now), cluster.hash_kv(last + 1)[0]);
+    assert_eq!(reported_hash_kv(&now), cluster.hash_kv(last + 1)[0]);
 
     // Corrupt segments from before the newest snapshot do not affect the restore.
-    for key in segments(&backup, "packs") {
-        std::fs::write(backup.object(&key), "etcdr-segment 1\nno head\n-\n\n").unwrap();
+    for key in segment_keys(&backup, "packs") {
+        std::fs::write(backup.object_path(&key), "etcdr-segment 1\nno head\n-\n\n").unwrap();
     }
-    assert_eq!(restored(&backup, "now", "again")["plan"]["revision"], last + 1);
+    assert_eq!(restore_exact(&backup, "now", "again")["plan"]["revision"], last + 1);
 }
 
 /// A manual prune respects the agents' `stream.keep` setting without being given it.
@@ -229,33 +230,33 @@ fn now_resolves_to_snapshot_newer_than_change_archive() {
 #[ignore = "extended: slow"]
 fn changes_stay_as_long_as_the_agents_keep_them() {
     for (keep, stays) in [("30d", true), ("1d", false)] {
-        let mut backup = Backup::new();
-        let (cluster, mut agents) = archiving(&mut backup, |config| {
+        let mut backup = BackupFixture::new();
+        let (cluster, mut agents) = start_archiving(&mut backup, |config| {
             config["stream"]["keep"] = keep.into();
         });
         cluster.ctl(&["put", "/a", "2"]);
-        archived(&cluster, &agents);
+        wait_for_archive(&cluster, &agents);
         agents[0].kill();
 
         // Compacting unarchived changes starts a second timeline.
         (0..3).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
         cluster.ctl(&["compaction", &cluster.revision().to_string()]);
         agents[0].start(&backup);
-        archived(&cluster, &agents);
+        wait_for_archive(&cluster, &agents);
         agents[0].kill();
         let timeline_count =
-            || backup.objects().iter().filter(|key| key.contains("/histories/")).count();
+            || backup.object_keys().iter().filter(|key| key.contains("/histories/")).count();
         assert_eq!(timeline_count(), 2);
 
         // Take snapshots 12 and 24 days later. On its own, `prune` would keep changes for 7 days.
-        Later::new(&backup, 12).save(&backup);
-        let later = Later::new(&backup, 24);
+        FutureClock::new(&backup, 12).save(&backup);
+        let later = FutureClock::new(&backup, 24);
         later.save(&backup);
         // Prune twice, because a timeline's record is deleted only after its segments.
-        (0..2).for_each(|_| drop(later.run(&backup, &["prune", "--keep-last", "2"]).ok()));
-        assert_eq!(!segments(&backup, "live").is_empty(), stays, "{keep}");
+        (0..2).for_each(|_| drop(later.run(&backup, &["prune", "--keep-last", "2"]).assert_ok()));
+        assert_eq!(!segment_keys(&backup, "live").is_empty(), stays, "{keep}");
         let timeline_count =
-            backup.objects().iter().filter(|key| key.contains("/histories/")).count();
+            backup.object_keys().iter().filter(|key| key.contains("/histories/")).count();
         assert_eq!(timeline_count, if stays { 2 } else { 1 }, "{keep}");
     }
 }
@@ -265,28 +266,32 @@ fn changes_stay_as_long_as_the_agents_keep_them() {
 #[test]
 #[ignore = "extended: slow"]
 fn large_bursts_are_archived_or_covered_by_snapshot() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let server_args = vec![super::LONG_REQUEST_TIMEOUT.to_owned()];
-    let extra = etcdr_tests::etcd::Extra { server_args, ..Default::default() };
-    let (cluster, mut agents) = super::archiving_with(&mut backup, extra, |_| ());
+    let extra = etcdr_tests::etcd::ClusterSettings { server_args, ..Default::default() };
+    let (cluster, mut agents) = super::start_archiving_with(&mut backup, extra, |_| ());
 
     put_random_keys(cluster.endpoint(), 200_000);
     cluster.ctl(&["del", "--prefix", "/many", "--command-timeout=60s"]);
-    let deleted = archived(&cluster, &agents);
-    assert_eq!(hash_of(&restored(&backup, "now", "deleted")), cluster.hash_kv(deleted)[0]);
+    let deleted = wait_for_archive(&cluster, &agents);
+    assert_eq!(
+        reported_hash_kv(&restore_exact(&backup, "now", "deleted")),
+        cluster.hash_kv(deleted)[0]
+    );
 
     agents[0].kill();
     for number in 0..60 {
-        cluster.ctl_with(&["put", &format!("/large/{number}")], &Rng(number).bytes(1_400_000));
+        cluster
+            .ctl_with_stdin(&["put", &format!("/large/{number}")], &Rng(number).bytes(1_400_000));
     }
     agents[0].start(&backup);
-    let last = archived(&cluster, &agents);
-    agents[0].says(wording("stream.response-too-large"));
-    assert_eq!(hash_of(&restored(&backup, "now", "large")), cluster.hash_kv(last)[0]);
+    let last = wait_for_archive(&cluster, &agents);
+    agents[0].wait_for_log(wording("stream.response-too-large"));
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "large")), cluster.hash_kv(last)[0]);
     // The snapshot after the gap contains the revisions within the gap.
     let revision_in_gap = last - 30;
-    let receipt = restored(&backup, &format!("@r{revision_in_gap}"), "within");
-    assert_eq!(hash_of(&receipt), cluster.hash_kv(revision_in_gap)[0]);
+    let receipt = restore_exact(&backup, &format!("@r{revision_in_gap}"), "within");
+    assert_eq!(reported_hash_kv(&receipt), cluster.hash_kv(revision_in_gap)[0]);
 }
 
 /// Writes about `count` random keys that share only a short prefix.
@@ -312,11 +317,11 @@ async fn put_random_keys(endpoint: &str, count: usize) {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn compaction_during_agent_start_leaves_no_unreported_gap() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
-    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    backup.use_cluster(&cluster);
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
 
     let should_stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -340,14 +345,17 @@ fn compaction_during_agent_start_leaves_no_unreported_gap() {
 
     agents[0].start(&backup);
     cluster.ctl(&["put", "/last", "1"]);
-    let last = archived(&cluster, &agents);
-    assert_eq!(hash_of(&restored(&backup, "now", "now")).0, cluster.hash_kv(last)[0].0);
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(
+        reported_hash_kv(&restore_exact(&backup, "now", "now")).0,
+        cluster.hash_kv(last)[0].0
+    );
 
     // Each timeline matches the hashes that the member reported, and `timeline` reports the gaps.
-    let report = backup.json(&["verify", "--stream", "--level", "semantic"]);
+    let report = backup.run_json(&["verify", "--stream", "--level", "semantic"]);
     assert_eq!(report["ok"], true, "{report:#}");
 
-    let periods = backup.json(&["timeline"])["periods"].as_array().unwrap().clone();
+    let periods = backup.run_json(&["timeline"])["periods"].as_array().unwrap().clone();
     let mut restorable = 0;
     for period in periods.iter().filter(|period| period["kind"] == "changes") {
         for end in ["first", "last"] {
@@ -380,22 +388,22 @@ async fn put_keys_with_own_leases(endpoint: &str, count: usize) {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn burst_of_leases_keeps_granted_ttls() {
-    let mut backup = Backup::new();
-    let (cluster, agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
 
     let count = rounds(4) * 1000;
     put_keys_with_own_leases(cluster.endpoint(), count);
     let half = count as u64 / 2;
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     let has_all_ttls = |target_name: &str| {
         cluster.ctl(&["put", "/a", target_name]);
-        archived(&cluster, &agents);
+        wait_for_archive(&cluster, &agents);
         lease_counts_by_ttl(&backup, "now", target_name)
             == BTreeMap::from([(1800, half), (5400, half)])
     };
     let mut attempts = (0..).map(|number| has_all_ttls(&number.to_string()));
-    until("all leases are known", || attempts.next() == Some(true), || agents[0].said());
+    wait_until("all leases are known", || attempts.next() == Some(true), || agents[0].log());
 }
 
 /// The old cluster is lost, possibly after changes that were never archived. The new cluster,
@@ -403,22 +411,22 @@ fn burst_of_leases_keeps_granted_ttls() {
 #[test]
 #[ignore = "extended: slow"]
 fn revision_from_another_cluster_with_same_id_is_rejected() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let dir = PathBuf::from(backup.path("live"));
     let cluster = Cluster::new(versions::newest(), 1, &dir);
     for _ in 0..20 {
         cluster.ctl(&["put", "/a", "old"]);
     }
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     let early = backup.save();
     let file = backup.path("early.db");
-    backup.run(&["snapshot", "export", &early, &file]).ok();
+    backup.run(&["snapshot", "export", &early, &file]).assert_ok();
 
-    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
     cluster.ctl(&["put", "/a", "old"]);
-    let old_revision = archived(&cluster, &agents);
+    let old_revision = wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let cluster = restore_with_etcdutl(cluster, &file);
@@ -429,32 +437,35 @@ fn revision_from_another_cluster_with_same_id_is_rejected() {
     }
 
     agents[0].config["etcd"]["endpoint"] = cluster.endpoint().into();
-    agents[0].write();
+    agents[0].write_config();
     agents[0].start(&backup);
     cluster.ctl(&["put", "/a", "new"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     for revision in [old_revision + 1, old_revision + 5] {
-        restore(&backup, "none", &[&format!("@r{revision}"), "--dry-run"]).ends_with(21);
+        restore(&backup, "none", &[&format!("@r{revision}"), "--dry-run"]).assert_code(21);
     }
-    let text = backup.run(&["timeline"]).ok().stdout_text();
+    let text = backup.run(&["timeline"]).assert_ok().stdout_text();
     assert!(!text.contains(wording("timeline.by-revision-only")), "{text}");
 
     // Without the old timeline's base snapshot, the new cluster's data must not be used instead.
-    for id in backup.ids().iter().filter(|id| **id <= early || id.contains(&format!("{:020}", 21)))
+    for id in backup
+        .snapshot_ids()
+        .iter()
+        .filter(|id| **id <= early || id.contains(&format!("{:020}", 21)))
     {
         assert!(backup.run(&["snapshot", "delete", id, "--force", "--yes"]).code != 2);
     }
-    restore(&backup, "none", &[&format!("@r{old_revision}"), "--dry-run"]).ends_with(21);
+    restore(&backup, "none", &[&format!("@r{old_revision}"), "--dry-run"]).assert_code(21);
 }
 
 /// The empty mount point of an unmounted disk must not be mistaken for the repository.
 #[test]
 #[ignore = "extended: slow"]
 fn changes_are_spooled_while_repository_disk_is_unmounted() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let state = backup.path("state");
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         config["agent"]["state_dir"] = state.into();
     });
 
@@ -464,7 +475,7 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
     std::fs::create_dir(&mount_point).unwrap();
     let before = durable_revision(&agents[0]);
     (0..3).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
-    until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].said());
+    wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
     assert_eq!(durable_revision(&agents[0]), before);
     assert_eq!(std::fs::read_dir(&mount_point).unwrap().count(), 0);
 
@@ -479,36 +490,37 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
 
     std::fs::remove_dir(&mount_point).unwrap();
     std::fs::rename(&unmounted, &mount_point).unwrap();
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
     assert_eq!(spooled_files(&backup), Vec::<String>::new());
-    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last)[0]);
-    assert_eq!(backup.json(&["stream", "status"])["parts"].as_array().unwrap().len(), 1);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len(), 1);
 }
 
 /// A lease that ended before the snapshot was taken must not keep its keys for ten years.
 #[test]
 fn lease_revoked_after_recovery_point_gets_short_ttl() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
-    let lease = lease(&cluster);
+    let lease = grant_lease(&cluster);
     cluster.ctl(&["put", &lease, "/lock", "mine"]);
     let while_locked = cluster.revision();
     cluster.ctl(&["lease", "revoke", lease.trim_start_matches("--lease=")]);
 
-    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
     assert!(
         lease_counts_by_ttl(&backup, &format!("@r{while_locked}"), "then").into_keys().eq([60])
     );
 }
 
 /// Restores the recovery point `name`, and returns the codes of the notes about guessed lease TTLs.
-fn lease_note_codes(backup: &Backup, name: &str) -> Vec<String> {
-    let report = restore(backup, &format!("notes-{name}"), &[name, "--output", "json"]).ok().json();
+fn lease_note_codes(backup: &BackupFixture, name: &str) -> Vec<String> {
+    let report =
+        restore(backup, &format!("notes-{name}"), &[name, "--output", "json"]).assert_ok().json();
     let notices = report["plan"]["notices"].as_array().unwrap().iter();
     let codes = notices.filter_map(|notice| notice["code"].as_str());
     codes.filter(|code| code.starts_with("pitr.lease")).map(str::to_owned).collect()
@@ -517,21 +529,21 @@ fn lease_note_codes(backup: &Backup, name: &str) -> Vec<String> {
 #[test]
 fn a_lock_whose_lease_ended_before_its_ttl_was_read_gets_a_short_ttl() {
     const MONTH: u32 = 30 * 86_400;
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
 
     agents[0].kill();
     cluster.ctl(&["put", "/session", "1", &grant_lease_with_ttl(&cluster, MONTH)]);
     let expiring = grant_lease_with_ttl(&cluster, 2);
-    let revoked = lease(&cluster);
+    let revoked = grant_lease(&cluster);
     cluster.ctl(&["put", "/revoked", "1", &revoked]);
     // Under load, the lease can expire before it is used.
     let attach_output = cluster.ctl_at(cluster.endpoint(), &["put", "/expiring", "1", &expiring]);
     let while_locked = format!("@r{}", cluster.revision());
     cluster.ctl(&["lease", "revoke", revoked.trim_start_matches("--lease=")]);
-    until("the lease expires", || cluster.ctl(&["get", "/expiring"]).is_empty(), String::new);
+    wait_until("the lease expires", || cluster.ctl(&["get", "/expiring"]).is_empty(), String::new);
     agents[0].start(&backup);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     let ended_count = if attach_output.code == 0 { 2 } else { 1 };
     let expected = BTreeMap::from([(60, ended_count), (i64::from(MONTH), 1)]);
@@ -544,23 +556,23 @@ fn a_lock_whose_lease_ended_before_its_ttl_was_read_gets_a_short_ttl() {
 /// from a lost cluster must not stay for years after a restore.
 #[test]
 fn leases_granted_just_before_cluster_loss_keep_bounded_ttls() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let long_interval = |config: &mut Value| config["stream"]["interval"] = "60s".into();
-    let (mut cluster, agents) = archiving(&mut backup, long_interval);
+    let (mut cluster, agents) = start_archiving(&mut backup, long_interval);
 
     cluster.ctl(&["put", "/first", "1", &grant_lease_with_ttl(&cluster, 77)]);
     let has_requested_ttl =
         || cluster.metric(0, "grpc_server_handled_total", &["LeaseTimeToLive"]) > 0.0;
-    until("the agent asks for the TTL", has_requested_ttl, || agents[0].said());
+    wait_until("the agent asks for the TTL", has_requested_ttl, || agents[0].log());
 
     // The agent may have no time to request this lease's TTL.
     cluster.ctl(&["put", "/last", "1", &grant_lease_with_ttl(&cluster, 88)]);
     let last = cluster.revision();
     cluster.kill();
-    until(
+    wait_until(
         "the end is archived",
         || durable_revision(&agents[0]) == Some(last),
-        || agents[0].said(),
+        || agents[0].log(),
     );
 
     let ttl_counts = lease_counts_by_ttl(&backup, "now", "now");
@@ -580,28 +592,28 @@ fn leases_granted_just_before_cluster_loss_keep_bounded_ttls() {
 #[ignore = "extended: randomized loop"]
 fn agents_lose_no_changes_on_unreliable_storage() {
     for agent_count in [3, 1] {
-        let s3 = S3::start();
-        let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+        let s3 = S3Server::start();
+        let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
         s3.quirks.ignores_condition.store(agent_count == 1, Ordering::Relaxed);
         let cluster =
             Cluster::new(versions::newest(), agent_count, &PathBuf::from(backup.path("live")));
         cluster.ctl(&["put", "/a", "1"]);
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
 
         let address = |endpoint: &String| endpoint.trim_start_matches("http://").to_owned();
         let proxy = |endpoint| Proxy::start(&address(endpoint), Fault::None);
         let proxies: Vec<Proxy> = cluster.endpoints.iter().map(proxy).collect();
         let new_agent = |(n, proxy): (usize, &Proxy)| {
             let endpoint = format!("http://{}", proxy.address);
-            let mut agent = streaming(&backup, &format!("a{n}"), &endpoint);
+            let mut agent = archiving_agent(&backup, &format!("a{n}"), &endpoint);
             agent.config["stream"]["pack"] = "3s".into();
             agent.config["agent"]["takeover"] = "2s".into();
-            agent.write();
+            agent.write_config();
             agent
         };
         let mut agents: Vec<Agent> = proxies.iter().enumerate().map(new_agent).collect();
         agents.iter_mut().for_each(|agent| agent.start(&backup));
-        archived(&cluster, &agents);
+        wait_for_archive(&cluster, &agents);
 
         let mut rng = Rng(31);
         let mut hashes = BTreeMap::new();
@@ -609,9 +621,9 @@ fn agents_lose_no_changes_on_unreliable_storage() {
             // After an idle period, several agents may each consider the others gone and merge
             // segments.
             sleep(Duration::from_secs(3));
-            s3.quirks.delay.store(if round % 3 == 0 { 700 } else { 0 }, Ordering::Relaxed);
-            s3.quirks.conflicts.store(round % 3 == 1, Ordering::Relaxed);
-            s3.quirks.loses_answers.store(round % 3 == 2, Ordering::Relaxed);
+            s3.quirks.delay_ms.store(if round % 3 == 0 { 700 } else { 0 }, Ordering::Relaxed);
+            s3.quirks.reports_conflicts.store(round % 3 == 1, Ordering::Relaxed);
+            s3.quirks.loses_responses.store(round % 3 == 2, Ordering::Relaxed);
             for proxy in proxies.iter().chain(&proxies) {
                 hashes.extend(write_changes(&cluster, &mut rng, 4));
                 proxy.cut();
@@ -622,21 +634,21 @@ fn agents_lose_no_changes_on_unreliable_storage() {
             agents[round % agent_count].start(&backup);
         }
 
-        s3.quirks.delay.store(0, Ordering::Relaxed);
-        s3.quirks.loses_answers.store(false, Ordering::Relaxed);
-        archived(&cluster, &agents);
+        s3.quirks.delay_ms.store(0, Ordering::Relaxed);
+        s3.quirks.loses_responses.store(false, Ordering::Relaxed);
+        wait_for_archive(&cluster, &agents);
 
         for (revision, live_hash) in &hashes {
-            let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
+            let receipt = restore_exact(&backup, &format!("@r{revision}"), &revision.to_string());
             let status = || backup.run(&["stream", "status"]).stdout_text();
             assert_eq!(
-                hash_of(&receipt),
+                reported_hash_kv(&receipt),
                 *live_hash,
                 "at {revision}, {agent_count} agents: {}",
                 status()
             );
         }
-        let report = backup.json(&["verify", "--stream", "--level", "content"]);
+        let report = backup.run_json(&["verify", "--stream", "--level", "content"]);
         assert_eq!(report["ok"], true, "{agent_count} agents: {report:#}");
     }
 }
@@ -646,69 +658,69 @@ fn agents_lose_no_changes_on_unreliable_storage() {
 #[test]
 #[ignore = "extended: slow"]
 fn short_segments_are_kept_if_existing_pack_covers_fewer_revisions() {
-    let mut backup = Backup::new();
-    let (cluster, agents) = archiving(&mut backup, |config| {
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |config| {
         config["stream"]["pack"] = "5s".into();
     });
 
     cluster.ctl(&["put", "/a", "2"]);
-    until("a segment", || !segments(&backup, "live").is_empty(), || agents[0].said());
-    let short_segment = segments(&backup, "live")[0].clone();
-    let bytes = std::fs::read(backup.object(&short_segment)).unwrap();
+    wait_until("a segment", || !segment_keys(&backup, "live").is_empty(), || agents[0].log());
+    let short_segment = segment_keys(&backup, "live")[0].clone();
+    let bytes = std::fs::read(backup.object_path(&short_segment)).unwrap();
     let kind = b"\"kind\":\"live\"";
     let offset = bytes.windows(kind.len()).position(|window| window == kind).unwrap();
     let pack = replace_in_header(&bytes, offset..offset + kind.len(), b"\"kind\":\"pack\"");
-    let file = backup.object(&short_segment.replace("/live/", "/packs/"));
+    let file = backup.object_path(&short_segment.replace("/live/", "/packs/"));
     std::fs::create_dir_all(file.parent().unwrap()).unwrap();
     std::fs::write(file, pack).unwrap();
 
     let mut rng = Rng(37);
-    until(
+    wait_until(
         "more packs",
         || {
             drop(write_changes(&cluster, &mut rng, 4));
             // A restore must succeed while the agent is merging and deleting segments.
             let output = restore(&backup, "none", &["now", "--dry-run"]);
             assert!(matches!(output.code, 0 | 3), "{output:?}");
-            segments(&backup, "packs").len() >= 4
+            segment_keys(&backup, "packs").len() >= 4
         },
-        || agents[0].said(),
+        || agents[0].log(),
     );
 
-    let last = archived(&cluster, &agents);
-    let report = backup.json(&["verify", "--stream", "--level", "manifest"]);
+    let last = wait_for_archive(&cluster, &agents);
+    let report = backup.run_json(&["verify", "--stream", "--level", "manifest"]);
     assert_eq!(report["findings"], serde_json::json!([]), "{report:#}");
-    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
 }
 
 /// An attacker with write access forges a timeline record that starts at an old snapshot. If
 /// trusted, that record would be the newest timeline and would hide all later changes.
 #[test]
 fn forged_timeline_record_is_ignored_with_public_key() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let key = |name: &str| backup.path(&format!("keys/signing.{name}"));
     let secret = key("key");
     let public = key("pub");
-    let (cluster, agents) = archiving(&mut backup, |config| {
+    let (cluster, agents) = start_archiving(&mut backup, |config| {
         config["repository"]["signing_key"] = secret.clone().into();
         config["repository"]["public_key"] = public.clone().into();
     });
     cluster.ctl(&["put", "/a", "new"]);
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
 
-    let record = backup.objects().into_iter().find(|key| key.ends_with("-0000.json")).unwrap();
-    let forge = |backup: &Backup, from: &str| {
-        let text = std::fs::read_to_string(backup.object(from)).unwrap();
-        let to = backup.object(&from.replace("-0000.json", "-0009.json"));
+    let record = backup.object_keys().into_iter().find(|key| key.ends_with("-0000.json")).unwrap();
+    let forge = |backup: &BackupFixture, from: &str| {
+        let text = std::fs::read_to_string(backup.object_path(from)).unwrap();
+        let to = backup.object_path(&from.replace("-0000.json", "-0009.json"));
         std::fs::write(to, text.replace("-0000", "-0009")).unwrap();
     };
     forge(&backup, &record);
-    let now = || restored(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
+    let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
     assert!(now() < last, "without a public key, everybody is believed");
 
     std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
-    backup.set("ETCDR_PUBLIC_KEY", &public);
-    let now = || restored(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
+    backup.set_env("ETCDR_PUBLIC_KEY", &public);
+    let now = || restore_exact(&backup, "now", "now")["plan"]["revision"].as_i64().unwrap();
     assert_eq!(now(), last);
 
     // A signature copied from another record does not make the forged record valid.
@@ -718,7 +730,7 @@ fn forged_timeline_record_is_ignored_with_public_key() {
 
     // Earlier versions did not sign timeline records. The signed segments carry the same
     // information.
-    std::fs::remove_file(backup.object(&format!("{record}.minisig"))).unwrap();
+    std::fs::remove_file(backup.object_path(&format!("{record}.minisig"))).unwrap();
     std::fs::remove_dir_all(backup.path("restored/now")).unwrap();
     assert_eq!(now(), last);
 }

@@ -10,19 +10,19 @@ use bytes::Bytes;
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::scan::former_hash_kv;
+use etcdr_restore_engine::scan::hash_kv_before_bump;
 use etcdr_schemas::Revision;
-use etcdr_tests::backup::Backup;
-use etcdr_tests::etcd::{Cluster, Extra};
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::s3::S3;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Churn, Rng};
 use etcdr_tests::{rounds, versions};
 use tokio::runtime::Runtime;
 
-use super::{archived, durable_revision, restored, streaming};
-use crate::hash_of;
+use super::{archiving_agent, durable_revision, restore_exact, wait_for_archive};
+use crate::reported_hash_kv;
 
 /// The time between two changes, which matches the write rate of 300 Kubernetes nodes.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(24);
@@ -72,8 +72,8 @@ fn run_outage_round(
     number: usize,
     cluster: &mut Cluster,
     agents: &mut [Agent],
-    s3: &mut S3,
-    backup: &Backup,
+    s3: &mut S3Server,
+    backup: &BackupFixture,
 ) -> HashesByRevision {
     let duration = round_duration();
     let index = number / 3 % agents.len();
@@ -87,7 +87,7 @@ fn run_outage_round(
     match number % 3 {
         0 => agents[index].start(backup),
         1 => cluster.start_member(index),
-        _ => s3.start_again(),
+        _ => s3.restart(),
     }
 
     if number % ROUNDS_PER_COMPACTION == ROUNDS_PER_COMPACTION - 1 {
@@ -101,25 +101,25 @@ fn run_outage_round(
 #[test]
 #[ignore = "extended: randomized loop"]
 fn every_revision_survives_outages_under_load() {
-    let mut s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
     let start_agent = |(number, endpoint): (usize, &String)| {
         let name = format!("a{number}");
-        let mut agent = streaming(&backup, &name, endpoint);
+        let mut agent = archiving_agent(&backup, &name, endpoint);
         agent.config["agent"]["state_dir"] = backup.path(&format!("{name}.state")).into();
-        agent.write();
+        agent.write_config();
         agent.start(&backup);
         agent
     };
     let mut agents: Vec<_> = cluster.endpoints.iter().enumerate().map(start_agent).collect();
-    let logs = |agents: &[Agent]| agents.iter().map(Agent::said).collect::<String>();
+    let logs = |agents: &[Agent]| agents.iter().map(Agent::log).collect::<String>();
     let is_archiving =
         |agents: &[Agent]| agents.iter().any(|agent| durable_revision(agent).is_some());
-    until("a history", || is_archiving(&agents), || logs(&agents));
+    wait_until("a history", || is_archiving(&agents), || logs(&agents));
 
     let churn = Churn::start(&cluster.endpoints, CHANGE_INTERVAL);
     let mut hashes = HashesByRevision::new();
@@ -128,7 +128,7 @@ fn every_revision_survives_outages_under_load() {
         hashes.extend(run_outage_round(number, &mut cluster, &mut agents, &mut s3, &backup));
     }
     drop(churn);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     // The agents probed the storage concurrently. None may mistake another's probe for a fault.
     assert!(!logs(&agents).contains(wording("log.single-agent-only")), "{}", logs(&agents));
@@ -169,10 +169,10 @@ fn every_revision_survives_outages_under_load() {
 
 /// Restores `revision`, and checks it against the HashKV that the cluster reported. Returns `true`
 /// if the compact revisions were equal, so that the hashes could be compared directly.
-fn assert_restored_hash(backup: &Backup, revision: i64, live_hash: (u64, i64)) -> bool {
+fn assert_restored_hash(backup: &BackupFixture, revision: i64, live_hash: (u64, i64)) -> bool {
     let target_name = format!("{revision}-{:?}", std::thread::current().id());
-    let receipt = restored(backup, &format!("@r{revision}"), &target_name);
-    let (hash, compacted) = hash_of(&receipt);
+    let receipt = restore_exact(backup, &format!("@r{revision}"), &target_name);
+    let (hash, compacted) = reported_hash_kv(&receipt);
 
     // Agents detect a compaction a few seconds late. Until then, a restore has more history than
     // the cluster had, so its hash is computed as if it were compacted.
@@ -196,13 +196,13 @@ fn assert_restored_hash(backup: &Backup, revision: i64, live_hash: (u64, i64)) -
 /// Returns the HashKV that a freshly restored data directory would have after a compaction.
 fn hash_after_compaction(dir: &str, revision: i64, compacted: i64) -> u64 {
     let db = LocalFile::open(Path::new(dir).join("member/snap/db").as_path()).unwrap();
-    let result = former_hash_kv(&Db::open(db).unwrap(), Revision(revision), compacted, 1);
+    let result = hash_kv_before_bump(&Db::open(db).unwrap(), Revision(revision), compacted, 1);
     result.unwrap().hash.into()
 }
 
 /// Returns the age of the newest archived point in time, from the agent's metrics.
 fn archive_age_seconds(agent: &Agent) -> Option<f64> {
-    let text = agent.get("/metrics").1;
+    let text = agent.http_get("/metrics").1;
     let line = text.lines().find(|line| line.starts_with("etcdr_stream_age_seconds"))?;
     line.rsplit(' ').next()?.parse().ok()
 }
@@ -210,15 +210,15 @@ fn archive_age_seconds(agent: &Agent) -> Option<f64> {
 #[test]
 #[ignore = "extended: randomized loop"]
 fn agent_memory_and_archive_lag_stay_bounded_under_load() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
-    let mut agent = streaming(&backup, "one", cluster.endpoint());
+    backup.use_cluster(&cluster);
+    let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
     agent.config["stream"] = serde_json::json!({ "enabled": true });
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    until("a history", || durable_revision(&agent).is_some(), || agent.said());
+    wait_until("a history", || durable_revision(&agent).is_some(), || agent.log());
 
     // A short run uses a higher write rate, so that a change is nearly always in flight when the
     // agent checks the cluster. An hour-long run hits that case occasionally at the normal rate.
@@ -235,7 +235,7 @@ fn agent_memory_and_archive_lag_stay_bounded_under_load() {
         std::thread::sleep(Duration::from_secs(1));
         ages.push(archive_age_seconds(&agent).expect("an age"));
         if started.elapsed() > duration / 4 {
-            early_memory.get_or_insert_with(|| agent.memory());
+            early_memory.get_or_insert_with(|| agent.resident_bytes());
         }
     }
     drop(churn);
@@ -243,7 +243,7 @@ fn agent_memory_and_archive_lag_stay_bounded_under_load() {
     ages.sort_by(f64::total_cmp);
     let [median_age, p99_age] = [500, 990].map(|permille| ages[(ages.len() - 1) * permille / 1000]);
     let early_memory = early_memory.expect("it was long enough");
-    let late_memory = agent.memory();
+    let late_memory = agent.resident_bytes();
     eprintln!("behind by {median_age:.1} s, and {p99_age:.1} s at most in 99 of 100 seconds");
     eprintln!(
         "memory in bytes: {early_memory} after a quarter of {duration:?}, {late_memory} at the end"
@@ -264,17 +264,17 @@ const MAX_WATCH_RESPONSE_BYTES: usize = 64 << 20;
 #[test]
 #[ignore = "extended: slow"]
 fn very_large_keys_values_and_transactions_are_restored() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let server_args = ["--max-request-bytes=100000000", super::LONG_REQUEST_TIMEOUT];
     let server_args = server_args.map(str::to_owned).to_vec();
-    let extra = Extra { server_args, ..Extra::default() };
+    let extra = ClusterSettings { server_args, ..ClusterSettings::default() };
     let dir = PathBuf::from(backup.path("live"));
-    let cluster = Cluster::new_with(versions::newest(), 1, &dir, extra);
+    let cluster = Cluster::with_settings(versions::newest(), 1, &dir, extra);
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
-    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    backup.use_cluster(&cluster);
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
 
     let runtime = Runtime::new().unwrap();
     let mut rng = Rng(5);
@@ -302,13 +302,13 @@ fn very_large_keys_values_and_transactions_are_restored() {
         cases.push((name, revision, cluster.hash_kv(revision)[0]));
     }
     runtime.block_on(client.writer().delete_range("\0", "\0")).unwrap();
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
     cases.push(("all deleted", last, cluster.hash_kv(last)[0]));
 
     for (name, revision, live_hash) in &cases {
-        let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
-        assert_eq!(hash_of(&receipt), *live_hash, "{name}");
+        let receipt = restore_exact(&backup, &format!("@r{revision}"), &revision.to_string());
+        assert_eq!(reported_hash_kv(&receipt), *live_hash, "{name}");
         std::fs::remove_dir_all(backup.path(&format!("restored/{revision}"))).unwrap();
     }
-    backup.run(&["verify", "--stream", "--level", "semantic"]).ok();
+    backup.run(&["verify", "--stream", "--level", "semantic"]).assert_ok();
 }

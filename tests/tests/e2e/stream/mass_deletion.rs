@@ -7,14 +7,14 @@ use etcdr_operations::archive::{Finder, MassDeletion, deletion_history, last_mas
 use etcdr_repository::{Identities, Location, Repository, StoreOptions};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::KeyHistoryReport;
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use serde_json::json;
 
-use super::{archived, archiving};
+use super::{start_archiving, wait_for_archive};
 
 /// Reads all deletions from the change archive.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn read_deletions(backup: &Backup) -> KeyHistoryReport {
+fn read_deletions(backup: &BackupFixture) -> KeyHistoryReport {
     let identities = Identities::read(&[PathBuf::from(backup.path("keys/identity.txt"))]).unwrap();
     let location: Location = backup.repository.parse().unwrap();
     let cluster = ClusterName::default();
@@ -29,8 +29,8 @@ fn read_deletions(backup: &Backup) -> KeyHistoryReport {
 #[test]
 #[ignore = "extended: an agent and many etcdctl calls"]
 fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
-    let mut backup = Backup::new();
-    let (cluster, agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
     let put = |key: &str, deleted_at: Option<&str>| {
         let object =
             json!({"metadata": {"name": "x", "uid": "7", "deletionTimestamp": deleted_at}});
@@ -48,7 +48,7 @@ fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
     for key in ["secrets/shop/db", "events/blog/e", "namespaces/shop"] {
         delete(key);
     }
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     let history = read_deletions(&backup);
     let deletion = last_mass_deletion(&history).unwrap();
@@ -56,7 +56,7 @@ fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
     assert!(history.changes.iter().all(|change| !change.key.contains("/events/")));
     assert_eq!(deletion.before.0, before);
     assert_eq!(deletion.keys, ["/registry/namespaces/shop", "/registry/secrets/shop/db"]);
-    backup.run(&["stream", "history", "/"]).ok().saying(&format!("get @r{before} "));
+    backup.run(&["stream", "history", "/"]).assert_ok().assert_stderr(&format!("get @r{before} "));
 
     // Selecting by namespace and selecting by prefix restore the same objects.
     let by_prefix = MassDeletion { namespace: None, ..deletion.clone() };
@@ -64,7 +64,7 @@ fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
         let source = format!("@r{before}");
         let mut command = vec!["undelete", &source, "--yes"];
         command.extend(arguments.iter().map(String::as_str));
-        backup.run(&command).ok();
+        backup.run(&command).assert_ok();
 
         let keys = cluster.ctl(&["get", "/registry/", "--prefix", "--keys-only"]);
         assert_eq!(keys.split_whitespace().collect::<Vec<_>>(), deletion.keys, "{arguments:?}");

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::Revision;
-use etcdr_tests::backup::{Backup, files_under};
-use etcdr_tests::clock::next_second;
-use etcdr_tests::etcd::{Cluster, Extra};
-use etcdr_tests::fleet::until;
-use etcdr_tests::quirks::Refusal;
-use etcdr_tests::s3::S3;
+use etcdr_tests::backup::{BackupFixture, files_under};
+use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::quirks::RejectionRule;
+use etcdr_tests::s3::S3Server;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::{wording, wording_with};
@@ -22,69 +22,69 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::{
-    archived, archiving, durable_revision, restore_with_etcdutl, restored, segments, streaming,
-    wait_for_next_flush, write_changes,
+    archiving_agent, durable_revision, restore_exact, restore_with_etcdutl, segment_keys,
+    start_archiving, wait_for_archive, wait_for_next_flush, write_changes,
 };
-use crate::hash_of;
+use crate::reported_hash_kv;
 
 /// An archive interval so long that only a shutdown can have written a segment.
 const LONG_INTERVAL: &str = "60s";
 
 /// Returns the number of timelines that `stream status` lists.
-fn timeline_count(backup: &Backup) -> usize {
-    backup.json(&["stream", "status"])["parts"].as_array().unwrap().len()
+fn timeline_count(backup: &BackupFixture) -> usize {
+    backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len()
 }
 
 #[test]
 fn last_changes_are_archived_on_shutdown() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
     // First with `etcdr stream run`, without an agent.
     let config = json!({ "stream": { "interval": LONG_INTERVAL } });
     std::fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
     let mut running = backup.spawn(&["stream", "run"]);
     let log_contains = |part: &str| running.log().contains(part);
-    until("it archives", || log_contains(wording("stream.archived-up-to")), || running.log());
+    wait_until("it archives", || log_contains(wording("stream.archived-up-to")), || running.log());
 
     let put = |value: &str| drop(cluster.ctl(&["put", "/a", value]));
     (0..5).for_each(|n| put(&n.to_string()));
     running.signal("TERM");
     assert_eq!(running.wait(), 0, "{}", running.log());
     let last = cluster.revision();
-    assert_eq!(hash_of(&restored(&backup, "now", "run")), cluster.hash_kv(last)[0]);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "run")), cluster.hash_kv(last)[0]);
 
     // Then with an agent, which continues the same timeline.
-    let mut agent = streaming(&backup, "one", cluster.endpoint());
+    let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
     agent.config["stream"]["interval"] = LONG_INTERVAL.into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    until("it archives", || durable_revision(&agent).is_some(), || agent.said());
+    wait_until("it archives", || durable_revision(&agent).is_some(), || agent.log());
     (0..5).for_each(|n| put(&n.to_string()));
     agent.process().signal("TERM");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
     let last = cluster.revision();
-    assert_eq!(hash_of(&restored(&backup, "now", "agent")), cluster.hash_kv(last)[0]);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "agent")), cluster.hash_kv(last)[0]);
     assert_eq!(timeline_count(&backup), 1);
 
     // Finally etcd stops before the agent, as when the host shuts down.
     agent.start(&backup);
-    until("it archives again", || durable_revision(&agent) == Some(last), || agent.said());
+    wait_until("it archives again", || durable_revision(&agent) == Some(last), || agent.log());
     (0..5).for_each(|n| put(&n.to_string()));
     let last = cluster.revision();
     let hash = cluster.hash_kv(cluster.revision())[0];
     cluster.signal_member(0, "TERM");
-    until("it is archived", || durable_revision(&agent) == Some(last), || agent.said());
+    wait_until("it is archived", || durable_revision(&agent) == Some(last), || agent.log());
     agent.process().signal("TERM");
-    assert_eq!(agent.process().wait(), 0, "{}", agent.said());
-    assert_eq!(hash_of(&restored(&backup, "now", "shutdown")), hash);
+    assert_eq!(agent.process().wait(), 0, "{}", agent.log());
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "shutdown")), hash);
 }
 
 /// Returns the files in which the agent has spooled changes, and checks that they are encrypted and
 /// in a private directory.
-pub(crate) fn spooled_files(backup: &Backup) -> Vec<String> {
+pub(crate) fn spooled_files(backup: &BackupFixture) -> Vec<String> {
     let state = PathBuf::from(backup.path("state"));
     let files = files_under(&state).into_iter().filter(|file| file.contains("/stream/"));
     let files: Vec<_> = files.filter(|file| !file.contains("partial")).collect();
@@ -101,26 +101,26 @@ pub(crate) fn spooled_files(backup: &Backup) -> Vec<String> {
 #[test]
 #[ignore = "extended: slow"]
 fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
-    let mut s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let state = backup.path("state");
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         config["agent"]["state_dir"] = state.into();
     });
     cluster.ctl(&["put", "/secret", "2"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     s3.stop();
     let mut rng = Rng(17);
     let mut write_until_spooled = |min_files: usize| {
         let mut hashes = BTreeMap::new();
-        until(
+        wait_until(
             "changes wait on this machine",
             || {
                 hashes.extend(write_changes(&cluster, &mut rng, 4));
                 spooled_files(&backup).len() >= min_files
             },
-            || agents[0].said(),
+            || agents[0].log(),
         );
         hashes
     };
@@ -137,7 +137,11 @@ fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
         agents[0].start(&backup);
         drop(write_changes(&cluster, &mut rng, 10));
         let wait_for_more_files = |file_count| {
-            until("it waits", || spooled_files(&backup).len() > file_count, || agents[0].said());
+            wait_until(
+                "it waits",
+                || spooled_files(&backup).len() > file_count,
+                || agents[0].log(),
+            );
         };
         wait_for_more_files(files_before);
         hashes_after_restart.extend(write_changes(&cluster, &mut rng, 4));
@@ -149,17 +153,17 @@ fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
         cluster.ctl(&["compaction", &(cluster.revision() - 1).to_string()]);
     }
 
-    s3.start_again();
-    let last = archived(&cluster, &agents);
+    s3.restart();
+    let last = wait_for_archive(&cluster, &agents);
     assert_eq!(spooled_files(&backup), Vec::<String>::new());
-    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].said());
+    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].log());
 
     for (revision, live_hash) in hashes.iter().rev().take(3).chain(&hashes_after_restart) {
-        let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
-        assert_eq!(hash_of(&receipt), *live_hash, "at {revision}");
+        let receipt = restore_exact(&backup, &format!("@r{revision}"), &revision.to_string());
+        assert_eq!(reported_hash_kv(&receipt), *live_hash, "at {revision}");
     }
     // The restore checks its result against the hash that the member reported after the compaction.
-    assert_eq!(restored(&backup, "now", "now")["plan"]["revision"], last);
+    assert_eq!(restore_exact(&backup, "now", "now")["plan"]["revision"], last);
 }
 
 /// During a storage outage, the cluster is rolled back and then advances past the revisions of the
@@ -167,22 +171,22 @@ fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
 #[test]
 #[ignore = "extended: slow"]
 fn restored_cluster_does_not_continue_spooled_timeline() {
-    let mut s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let state = backup.path("state");
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         config["agent"]["state_dir"] = state.into();
         config["stream"]["prove"] = "60m".into();
     });
     cluster.ctl(&["put", "/secret", "2"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     let file = backup.path("old.db");
-    backup.run(&["snapshot", "save", &file]).ok();
+    backup.run(&["snapshot", "save", &file]).assert_ok();
 
     s3.stop();
     let put = |cluster: &Cluster, value: &str| drop(cluster.ctl(&["put", "/secret", value]));
     (0..5).for_each(|_| put(&cluster, "lost"));
-    until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].said());
+    wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
     agents[0].kill();
 
     let cluster = restore_with_etcdutl(cluster, &file);
@@ -190,24 +194,24 @@ fn restored_cluster_does_not_continue_spooled_timeline() {
     (0..9).for_each(|_| put(&cluster, "new"));
 
     agents[0].config["etcd"]["endpoint"] = cluster.endpoint().into();
-    agents[0].write();
+    agents[0].write_config();
     agents[0].start(&backup);
     std::thread::sleep(Duration::from_secs(3));
     put(&cluster, "newest");
     std::thread::sleep(Duration::from_secs(2));
 
-    s3.start_again();
+    s3.restart();
     put(&cluster, "last");
-    let last = archived(&cluster, &agents);
-    assert_eq!(timeline_count(&backup), 2, "{}", agents[0].said());
-    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(timeline_count(&backup), 2, "{}", agents[0].log());
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
 }
 
 /// A freshly started agent has not yet detected the cluster's compact revision.
 #[test]
 fn compact_revision_survives_agent_restart() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         // Avoid hash comparisons, because a HashKV response would reveal the compact revision.
         config["stream"]["prove"] = "60m".into();
     });
@@ -216,45 +220,51 @@ fn compact_revision_survives_agent_restart() {
     cluster.ctl(&["compaction", &(cluster.revision() - 1).to_string()]);
     wait_for_next_flush(&agents[0]);
     cluster.ctl(&["put", "/a", "known"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     agents[0].kill();
     cluster.ctl(&["put", "/a", "meanwhile"]);
     agents[0].start(&backup);
-    let last = archived(&cluster, &agents);
-    assert_eq!(hash_of(&restored(&backup, &format!("@r{last}"), "d")), cluster.hash_kv(last)[0]);
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(
+        reported_hash_kv(&restore_exact(&backup, &format!("@r{last}"), "d")),
+        cluster.hash_kv(last)[0]
+    );
 }
 
 /// The cluster is lost after a storage outage, so the spooled files on this host are the only
 /// record of its last changes.
 #[test]
 fn spooled_changes_are_uploaded_when_no_member_responds() {
-    let mut s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let mut cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/secret", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
-    let mut agent = streaming(&backup, "one", cluster.endpoint());
+    let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
     agent.config["agent"]["state_dir"] = backup.path("state").into();
-    agent.write();
+    agent.write_config();
     agent.start(&backup);
-    until("a history", || durable_revision(&agent).is_some(), || agent.said());
+    wait_until("a history", || durable_revision(&agent).is_some(), || agent.log());
 
     s3.stop();
     cluster.ctl(&["put", "/secret", "last"]);
     let last = cluster.revision();
     let hash = cluster.hash_kv(cluster.revision())[0];
-    until("it waits", || !spooled_files(&backup).is_empty(), || agent.said());
+    wait_until("it waits", || !spooled_files(&backup).is_empty(), || agent.log());
 
     agent.kill();
     cluster.kill();
-    s3.start_again();
+    s3.restart();
     agent.start(&backup);
-    until("it is sent", || spooled_files(&backup).is_empty(), || agent.said());
+    wait_until("it is sent", || spooled_files(&backup).is_empty(), || agent.log());
 
-    let receipt = restored(&backup, "now", "now");
-    assert_eq!((receipt["plan"]["revision"].as_i64(), hash_of(&receipt)), (Some(last), hash));
+    let receipt = restore_exact(&backup, "now", "now");
+    assert_eq!(
+        (receipt["plan"]["revision"].as_i64(), reported_hash_kv(&receipt)),
+        (Some(last), hash)
+    );
 }
 
 /// The previous writer stops during the outage. Its last segment has fewer changes than the segment
@@ -262,37 +272,37 @@ fn spooled_changes_are_uploaded_when_no_member_responds() {
 #[test]
 #[ignore = "extended: slow"]
 fn spooled_changes_are_uploaded_despite_shorter_segment_of_another_agent() {
-    let mut s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let mut s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let state = backup.path("state");
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         config["agent"]["state_dir"] = state.into();
         config["stream"]["interval"] = "4s".into();
     });
 
     // A second agent archives the same changes to a copy of the repository, in shorter segments.
     std::fs::create_dir(backup.path("second")).unwrap();
-    let repository_info = s3.bucket().join("etcd/etcdr.json");
+    let repository_info = s3.bucket_dir().join("etcd/etcdr.json");
     std::fs::copy(repository_info, backup.path("second/etcdr.json")).unwrap();
     let second_url = format!("file://{}", backup.path("second"));
-    let mut other_agent = streaming(&backup, "two", cluster.endpoint());
+    let mut other_agent = archiving_agent(&backup, "two", cluster.endpoint());
     other_agent.config["repository"]["url"] = second_url.into();
-    other_agent.write();
+    other_agent.write_config();
     other_agent.start(&backup);
-    until("both archive", || durable_revision(&other_agent).is_some(), || other_agent.said());
-    archived(&cluster, &agents);
+    wait_until("both archive", || durable_revision(&other_agent).is_some(), || other_agent.log());
+    wait_for_archive(&cluster, &agents);
     wait_for_next_flush(&agents[0]);
     wait_for_next_flush(&other_agent);
 
     s3.stop();
     let first = cluster.revision() + 1;
-    until(
+    wait_until(
         "it waits",
         || {
             cluster.ctl(&["put", "/secret", "more"]);
             !spooled_files(&backup).is_empty()
         },
-        || agents[0].said(),
+        || agents[0].log(),
     );
     agents[0].kill();
     other_agent.kill();
@@ -301,19 +311,19 @@ fn spooled_changes_are_uploaded_despite_shorter_segment_of_another_agent() {
     let second_dir = PathBuf::from(backup.path("second"));
     let short_segment =
         files_under(&second_dir).into_iter().find(|key| key.ends_with(&name)).unwrap();
-    let destination = s3.bucket().join("etcd").join(&short_segment);
+    let destination = s3.bucket_dir().join("etcd").join(&short_segment);
     std::fs::create_dir_all(destination.parent().unwrap()).unwrap();
     std::fs::copy(second_dir.join(&short_segment), destination).unwrap();
 
-    s3.start_again();
+    s3.restart();
     agents[0].start(&backup);
     cluster.ctl(&["put", "/secret", "last"]);
-    let last = archived(&cluster, &agents);
-    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].said());
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].log());
 
     for revision in [first, last - 1, last] {
-        let receipt = restored(&backup, &format!("@r{revision}"), &revision.to_string());
-        assert_eq!(hash_of(&receipt), cluster.hash_kv(revision)[0], "at {revision}");
+        let receipt = restore_exact(&backup, &format!("@r{revision}"), &revision.to_string());
+        assert_eq!(reported_hash_kv(&receipt), cluster.hash_kv(revision)[0], "at {revision}");
     }
 }
 
@@ -321,37 +331,43 @@ fn spooled_changes_are_uploaded_despite_shorter_segment_of_another_agent() {
 #[test]
 #[ignore = "extended: slow"]
 fn changes_are_spooled_while_storage_rejects_writes() {
-    let s3 = S3::start();
-    let mut backup = Backup::at(&s3.url(), &s3.env(&s3.address));
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let state = backup.path("state");
-    let (cluster, agents) = archiving(&mut backup, |config| {
+    let (cluster, agents) = start_archiving(&mut backup, |config| {
         config["agent"]["state_dir"] = state.into();
     });
 
     for (status, code) in [(403, "AccessDenied"), (400, "ExpiredToken"), (403, "QuotaExceeded")] {
         let (method, part) = (Some(Method::PUT), "/deltas/");
-        s3.quirks.refuse(Some(Refusal { method, part, status, code, more: "" }));
+        s3.quirks.set_rejection(Some(RejectionRule {
+            method,
+            uri_contains: part,
+            status,
+            code,
+            extra_xml: "",
+        }));
         let before = cluster.revision();
         cluster.ctl(&["put", "/secret", code]);
-        until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].said());
+        wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
         assert!(durable_revision(&agents[0]) <= Some(before), "{code}");
-        s3.quirks.refuse(None);
-        archived(&cluster, &agents);
+        s3.quirks.set_rejection(None);
+        wait_for_archive(&cluster, &agents);
     }
-    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].said());
+    assert_eq!(timeline_count(&backup), 1, "{}", agents[0].log());
 }
 
 /// This happens when a member's host is lost and its agent runs on another host.
 #[test]
 #[ignore = "extended: slow"]
 fn agent_reads_another_member_while_its_own_is_down() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
-    let mut agents = [streaming(&backup, "one", &cluster.endpoints[0])];
+    backup.use_cluster(&cluster);
+    let mut agents = [archiving_agent(&backup, "one", &cluster.endpoints[0])];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
 
     cluster.kill_member(0);
     let put = |value| drop(cluster.ctl_at(&cluster.endpoints[1], &["put", "/a", value]));
@@ -360,46 +376,48 @@ fn agent_reads_another_member_while_its_own_is_down() {
         let output = cluster.ctl_at(&cluster.endpoints[1], &["get", "/a", "-w", "json"]);
         output.json()["header"]["revision"].as_i64()
     };
-    until(
+    wait_until(
         "another member is read",
         || durable_revision(&agents[0]) == current_revision(),
-        || agents[0].said(),
+        || agents[0].log(),
     );
 
     // The agent must return to its own member, because the agents cross-check their members.
     cluster.start_member(0);
     let own_member_id = format!(
         "{:x}",
-        cluster.ask(&["endpoint", "status"])[0]["Status"]["header"]["member_id"].as_u64().unwrap()
+        cluster.ctl_json(&["endpoint", "status"])[0]["Status"]["header"]["member_id"]
+            .as_u64()
+            .unwrap()
     );
     let reads_own_member = || {
         cluster.ctl(&["put", "/a", "3"]);
-        archived(&cluster, &agents);
-        let newest = backup.object(segments(&backup, "live").last().unwrap());
+        wait_for_archive(&cluster, &agents);
+        let newest = backup.object_path(segment_keys(&backup, "live").last().unwrap());
         String::from_utf8_lossy(&std::fs::read(newest).unwrap()).contains(&own_member_id)
     };
-    until("its own member is read again", reads_own_member, || agents[0].said());
+    wait_until("its own member is read again", reads_own_member, || agents[0].log());
     assert_eq!(timeline_count(&backup), 1);
 }
 
 #[test]
 fn timeline_shows_gap_before_any_later_change() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
 
     let put = || (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     put();
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
     put();
 
     // Snapshot timestamps have a resolution of one second.
-    next_second();
+    wait_for_next_second();
     cluster.ctl(&["compaction", &cluster.revision().to_string()]);
     agents[0].start(&backup);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
-    let periods = backup.json(&["timeline"])["periods"].clone();
+    let periods = backup.run_json(&["timeline"])["periods"].clone();
     let kinds: Vec<_> = periods.as_array().unwrap().iter().map(|period| &period["kind"]).collect();
     assert_eq!(kinds, ["changes", "gap", "snapshot"], "{periods:#}");
 }
@@ -408,10 +426,10 @@ fn timeline_shows_gap_before_any_later_change() {
 #[test]
 #[ignore = "extended: slow"]
 fn a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
 
     let start_stream = |keepalive_time: &str| {
         let etcd = json!({ "keepalive_time": keepalive_time });
@@ -422,7 +440,7 @@ fn a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says() {
 
     let mentions_keepalive = |log: &str| log.contains("etcd.keepalive_time");
     let fast_pings = start_stream("1s");
-    until("etcd hangs up", || mentions_keepalive(&fast_pings.log()), || fast_pings.log());
+    wait_until("etcd hangs up", || mentions_keepalive(&fast_pings.log()), || fast_pings.log());
     drop(fast_pings);
 
     let slow_pings = start_stream("6s");
@@ -432,11 +450,11 @@ fn a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says() {
 
 /// etcd reports an invalid auth token in the first response of a watch.
 fn watch_refreshes_expired_auth_token(version: &EtcdVersion) {
-    let backup = Backup::new();
+    let backup = BackupFixture::new();
     let server_args = vec!["--auth-token-ttl=1".to_owned()];
     let dir = PathBuf::from(backup.path(&version.text()));
-    let extra = Extra { server_args, ..Extra::default() };
-    let mut cluster = Cluster::new_with(version, 1, &dir, extra);
+    let extra = ClusterSettings { server_args, ..ClusterSettings::default() };
+    let mut cluster = Cluster::with_settings(version, 1, &dir, extra);
     enable_auth(&mut cluster);
 
     Runtime::new().unwrap().block_on(async {

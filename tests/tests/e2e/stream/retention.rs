@@ -5,53 +5,59 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::until;
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 
-use super::{archived, archiving, durable_revision, in_a_second, restored, segments, streaming};
-use crate::hash_of;
+use super::{
+    archiving_agent, durable_revision, mark_point_in_time, restore_exact, segment_keys,
+    start_archiving, wait_for_archive,
+};
+use crate::reported_hash_kv;
 
 /// Runs commands with a clock that is some days ahead.
-pub(crate) struct Later {
+pub(crate) struct FutureClock {
     /// The name and value of the environment variable that shifts the clock.
     clock_env: (String, String),
     days: i64,
 }
 
-impl Later {
-    pub(crate) fn new(backup: &Backup, days: i64) -> Self {
-        Self { clock_env: clock::ahead(Path::new(&backup.path("")), days * 86400), days }
+impl FutureClock {
+    pub(crate) fn new(backup: &BackupFixture, days: i64) -> Self {
+        Self {
+            clock_env: clock::shifted_clock_env(Path::new(&backup.path("")), days * 86400),
+            days,
+        }
     }
 
-    pub(crate) fn run(&self, backup: &Backup, args: &[&str]) -> Said {
-        finish(backup.command(args).env(&self.clock_env.0, &self.clock_env.1), &[])
+    pub(crate) fn run(&self, backup: &BackupFixture, args: &[&str]) -> CommandOutput {
+        run_to_exit(backup.command(args).env(&self.clock_env.0, &self.clock_env.1), &[])
     }
 
     /// Takes a snapshot at the shifted time, and returns its ID.
-    pub(crate) fn save(&self, backup: &Backup) -> String {
+    pub(crate) fn save(&self, backup: &BackupFixture) -> String {
         self.run_and_redate(backup, &["snapshot", "save"]).stdout_text().trim().to_owned()
     }
 
     /// Runs a command, and shifts the modification time of the objects that it creates.
-    fn run_and_redate(&self, backup: &Backup, args: &[&str]) -> Said {
-        let before = backup.objects();
-        let output = self.run(backup, args).ok();
-        for key in backup.objects().iter().filter(|key| !before.contains(key)) {
+    fn run_and_redate(&self, backup: &BackupFixture, args: &[&str]) -> CommandOutput {
+        let before = backup.object_keys();
+        let output = self.run(backup, args).assert_ok();
+        for key in backup.object_keys().iter().filter(|key| !before.contains(key)) {
             let mut touch = command("touch");
-            touch.args(["-d", &format!("{} days", self.days)]).arg(backup.object(key));
-            finish(&mut touch, &[]).ok();
+            touch.args(["-d", &format!("{} days", self.days)]).arg(backup.object_path(key));
+            run_to_exit(&mut touch, &[]).assert_ok();
         }
         output
     }
 }
 
 /// A function that creates a snapshot that is newer than the changes but cannot be their base.
-type CreateNewerSnapshot = fn(&Backup, &Later);
+type CreateNewerSnapshot = fn(&BackupFixture, &FutureClock);
 
 #[test]
 #[ignore = "extended: slow"]
@@ -62,50 +68,50 @@ fn prune_keeps_archive_base_despite_newer_unusable_snapshot() {
         }),
         ("imported", |backup, later| {
             let file = backup.path("old.db");
-            backup.run(&["snapshot", "export", "latest", &file]).ok();
+            backup.run(&["snapshot", "export", "latest", &file]).assert_ok();
             later.run_and_redate(backup, &["snapshot", "import", &file]);
         }),
         ("damaged", |backup, later| {
             let id = later.save(backup);
             let is_snapshot_data = |key: &String| !key.contains("/manifests/") && key.contains(&id);
-            let image =
-                backup.object(&backup.objects().into_iter().find(is_snapshot_data).unwrap());
+            let image = backup
+                .object_path(&backup.object_keys().into_iter().find(is_snapshot_data).unwrap());
             let mut bytes = std::fs::read(&image).unwrap();
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
             std::fs::write(&image, bytes).unwrap();
-            later.run(backup, &["audit", "--level", "object"]).ends_with(20);
+            later.run(backup, &["audit", "--level", "object"]).assert_code(20);
         }),
     ];
     for (name, create_newer_snapshot) in cases {
-        let mut backup = Backup::new();
-        let (cluster, mut agents) = archiving(&mut backup, |_| ());
+        let mut backup = BackupFixture::new();
+        let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
         (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
-        let last = archived(&cluster, &agents);
+        let last = wait_for_archive(&cluster, &agents);
         agents[0].kill();
 
         let live_hash = cluster.hash_kv(last)[0];
-        let short_segments = segments(&backup, "live");
-        let later = Later::new(&backup, 30);
+        let short_segments = segment_keys(&backup, "live");
+        let later = FutureClock::new(&backup, 30);
         let prune = || later.run(&backup, &["prune", "--keep-last", "1"]);
 
         // Nothing has been stored since, so the changes might look old only due to a wrong clock.
         prune();
         create_newer_snapshot(&backup, &later);
         prune();
-        assert_eq!(segments(&backup, "live"), short_segments, "{name}");
-        let receipt = restored(&backup, &format!("@r{last}"), "there");
-        assert_eq!(hash_of(&receipt), live_hash, "{name}");
+        assert_eq!(segment_keys(&backup, "live"), short_segments, "{name}");
+        let receipt = restore_exact(&backup, &format!("@r{last}"), "there");
+        assert_eq!(reported_hash_kv(&receipt), live_hash, "{name}");
 
         // A snapshot taken from a member supersedes the changes, which expire a week later.
         later.save(&backup);
-        let later = Later::new(&backup, 60);
+        let later = FutureClock::new(&backup, 60);
         later.save(&backup);
         later.run(&backup, &["prune", "--keep-last", "1"]);
-        assert_eq!(segments(&backup, "live"), Vec::<String>::new(), "{name}");
+        assert_eq!(segment_keys(&backup, "live"), Vec::<String>::new(), "{name}");
 
         // The former base snapshot must not be reported as a hold that has gone missing.
-        let later = Later::new(&backup, 61);
+        let later = FutureClock::new(&backup, 61);
         later.save(&backup);
         let output = later.run(&backup, &["prune", "--keep-last", "1"]);
         assert!(!output.stderr.contains(wording("prune.hold-missing")), "{}", output.stderr);
@@ -114,90 +120,90 @@ fn prune_keeps_archive_base_despite_newer_unusable_snapshot() {
 
 #[test]
 fn now_resolves_to_new_cluster_despite_fast_clock_of_lost_cluster() {
-    let mut backup = Backup::new();
-    let (variable, library) = clock::ahead(Path::new(&backup.path("")), 2 * 3600);
-    backup.set(&variable, &library);
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (variable, library) = clock::shifted_clock_env(Path::new(&backup.path("")), 2 * 3600);
+    backup.set_env(&variable, &library);
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
     drop(cluster);
-    backup.unset(&variable);
+    backup.unset_env(&variable);
 
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("new")));
-    let mut agents = [streaming(&backup, "new", cluster.endpoint())];
+    let mut agents = [archiving_agent(&backup, "new", cluster.endpoint())];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
     cluster.ctl(&["put", "/new", "1"]);
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
 
-    let receipt = restored(&backup, "now", "now");
+    let receipt = restore_exact(&backup, "now", "now");
     assert_eq!(receipt["plan"]["revision"], last);
-    assert_eq!(hash_of(&receipt), cluster.hash_kv(last)[0]);
+    assert_eq!(reported_hash_kv(&receipt), cluster.hash_kv(last)[0]);
 }
 
 #[test]
 fn lost_timeline_record_is_rebuilt_despite_older_and_imported_snapshots() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-    backup.watch(&cluster);
+    backup.use_cluster(&cluster);
     cluster.ctl(&["put", "/a", "1"]);
-    backup.run(&["snapshot", "save", &backup.path("old.db")]).ok();
+    backup.run(&["snapshot", "save", &backup.path("old.db")]).assert_ok();
     cluster.ctl(&["put", "/a", "2"]);
 
-    let mut agents = [streaming(&backup, "one", cluster.endpoint())];
+    let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
-    backup.run(&["snapshot", "import", &backup.path("old.db")]).ok();
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
+    backup.run(&["snapshot", "import", &backup.path("old.db")]).assert_ok();
     (0..3).for_each(|n| drop(cluster.ctl(&["put", "/b", &n.to_string()])));
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last - 1)[0];
     agents[0].kill();
 
     let is_record = |key: &String| key.contains("/deltas/histories/");
-    let record = backup.objects().into_iter().find(is_record).unwrap();
-    let original_record = std::fs::read(backup.object(&record)).unwrap();
-    std::fs::remove_file(backup.object(&record)).unwrap();
-    let receipt = restored(&backup, &format!("@r{}", last - 1), "without");
-    assert_eq!(hash_of(&receipt), live_hash);
+    let record = backup.object_keys().into_iter().find(is_record).unwrap();
+    let original_record = std::fs::read(backup.object_path(&record)).unwrap();
+    std::fs::remove_file(backup.object_path(&record)).unwrap();
+    let receipt = restore_exact(&backup, &format!("@r{}", last - 1), "without");
+    assert_eq!(reported_hash_kv(&receipt), live_hash);
 
     // Earlier versions did not record the start of the timeline in each segment.
     super::stored_segments::remove_timeline_origins(&backup);
-    let receipt = restored(&backup, &format!("@r{}", last - 1), "guessed");
-    assert_eq!(hash_of(&receipt), live_hash);
+    let receipt = restore_exact(&backup, &format!("@r{}", last - 1), "guessed");
+    assert_eq!(reported_hash_kv(&receipt), live_hash);
 
     // The agent writes the same record again, and continues the same timeline.
     agents[0].start(&backup);
     cluster.ctl(&["put", "/b", "last"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     let base =
         |json: &[u8]| serde_json::from_slice::<serde_json::Value>(json).unwrap()["base"].clone();
-    let records: Vec<_> = backup.objects().into_iter().filter(is_record).collect();
+    let records: Vec<_> = backup.object_keys().into_iter().filter(is_record).collect();
     assert_eq!(records, std::slice::from_ref(&record));
-    assert_eq!(base(&std::fs::read(backup.object(&record)).unwrap()), base(&original_record));
+    assert_eq!(base(&std::fs::read(backup.object_path(&record)).unwrap()), base(&original_record));
 }
 
 /// A suspended agent reads the changes only after it resumes, so their timestamps are too late.
 #[test]
 #[ignore = "extended: slow"]
 fn changes_made_while_agent_was_suspended_are_marked_late() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     cluster.ctl(&["put", "/a", "first"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
 
     agents[0].process().signal("STOP");
     cluster.ctl(&["put", "/a", "unseen"]);
-    let point_in_time = in_a_second();
+    let point_in_time = mark_point_in_time();
     sleep(Duration::from_secs(6));
     agents[0].process().signal("CONT");
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
 
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--dry-run"];
     let output = backup.run(&[&["restore", &point_in_time, "-o", "json"], &flags[..]].concat());
-    output.with_notice("pitr.next_change_late");
+    output.assert_notice("pitr.next_change_late");
 
-    let history = backup.json(&["stream", "history", "/a"]);
+    let history = backup.run_json(&["stream", "history", "/a"]);
     let changes = history["changes"].as_array().unwrap();
     let is_late = |revision: i64| {
         changes.iter().find(|change| change["revision"] == revision).unwrap()["late"] == true
@@ -208,131 +214,138 @@ fn changes_made_while_agent_was_suspended_are_marked_late() {
 /// The restored cluster has a snapshot, but no agent archives its changes yet.
 #[test]
 fn now_resolves_to_snapshot_of_newer_unarchived_cluster() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
     drop(cluster);
 
     let next = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("next")));
-    backup.watch(&next);
+    backup.use_cluster(&next);
     (0..9).for_each(|n| drop(next.ctl(&["put", "/b", &n.to_string()])));
     let id = backup.save();
 
-    let receipt = restored(&backup, "now", "now");
+    let receipt = restore_exact(&backup, "now", "now");
     assert_eq!(receipt["plan"]["source"], id.as_str(), "{receipt:#}");
 }
 
 #[test]
 fn fallback_restores_up_to_corrupt_segment() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     cluster.ctl(&["put", "/a", "1"]);
-    let intact_revision = archived(&cluster, &agents);
+    let intact_revision = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(intact_revision)[0];
     cluster.ctl(&["put", "/a", "2"]);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
-    let file = backup.object(segments(&backup, "live").last().unwrap());
+    let file = backup.object_path(segment_keys(&backup, "live").last().unwrap());
     let mut bytes = std::fs::read(&file).unwrap();
     let offset = bytes.len() - 40;
     bytes[offset] ^= 1;
     std::fs::write(&file, bytes).unwrap();
 
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--bump-revision", "0"];
-    backup.run(&[&["restore", "now"], &flags[..]].concat()).ends_with(20);
+    backup.run(&[&["restore", "now"], &flags[..]].concat()).assert_code(20);
     let args = [&["restore", "now", "--fallback", "--output", "json"], &flags[..]].concat();
-    let receipt = backup.run(&args).ends_with(3).json();
+    let receipt = backup.run(&args).assert_code(3).json();
     assert_eq!(
-        (receipt["plan"]["revision"].as_i64(), hash_of(&receipt)),
+        (receipt["plan"]["revision"].as_i64(), reported_hash_kv(&receipt)),
         (Some(intact_revision), live_hash)
     );
 }
 
 #[test]
 fn fallback_restores_up_to_missing_segment() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let mut hashes = Vec::new();
     for value in ["1", "2", "3"] {
         cluster.ctl(&["put", "/a", value]);
-        let last = archived(&cluster, &agents);
+        let last = wait_for_archive(&cluster, &agents);
         hashes.push((last, cluster.hash_kv(last)[0]));
     }
 
     agents[0].kill();
-    std::fs::remove_file(backup.object(&segments(&backup, "live")[1])).unwrap();
+    std::fs::remove_file(backup.object_path(&segment_keys(&backup, "live")[1])).unwrap();
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--bump-revision", "0"];
-    backup.run(&[&["restore", "now"], &flags[..]].concat()).ends_with(21);
-    backup.run(&["stream", "status"]).ends_with(3).saying(wording("stream.not-restorable"));
+    backup.run(&[&["restore", "now"], &flags[..]].concat()).assert_code(21);
+    backup
+        .run(&["stream", "status"])
+        .assert_code(3)
+        .assert_stderr(wording("stream.not-restorable"));
 
     let args = [&["restore", "now", "--fallback", "--output", "json"], &flags[..]].concat();
-    let receipt = backup.run(&args).ends_with(3).with_notice("fallback.earlier_revision").json();
+    let receipt =
+        backup.run(&args).assert_code(3).assert_notice("fallback.earlier_revision").json();
     let (revision, hash) = hashes[0];
-    assert_eq!((receipt["plan"]["revision"].as_i64(), hash_of(&receipt)), (Some(revision), hash));
+    assert_eq!(
+        (receipt["plan"]["revision"].as_i64(), reported_hash_kv(&receipt)),
+        (Some(revision), hash)
+    );
 }
 
 /// etcd was started on an empty data directory, and the agent continued to archive it.
 #[test]
 fn an_empty_cluster_does_not_hide_the_lost_one() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last)[0];
     agents[0].kill();
     drop(cluster);
 
     let empty = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("empty")));
-    let mut agents = [streaming(&backup, "one", empty.endpoint())];
+    let mut agents = [archiving_agent(&backup, "one", empty.endpoint())];
     agents[0].start(&backup);
-    until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].said());
+    wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
 
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0"];
     let restore = |name: &str| backup.run(&[&["restore", name, "--dry-run"], &flags[..]].concat());
-    let output = restore("now").ends_with(3).saying(wording("pitr.unrelated-cluster"));
+    let output = restore("now").assert_code(3).assert_stderr(wording("pitr.unrelated-cluster"));
     let words = output.stderr.split(|char: char| char.is_whitespace() || char == '`');
     let lost_source = words.clone().find(|word| word.starts_with("now@")).unwrap().to_owned();
-    let receipt = restored(&backup, &lost_source, "lost");
-    assert_eq!(hash_of(&receipt), live_hash, "{lost_source}");
+    let receipt = restore_exact(&backup, &lost_source, "lost");
+    assert_eq!(reported_hash_kv(&receipt), live_hash, "{lost_source}");
 
     let name = format!("@r{last}{}", lost_source.trim_start_matches("now"));
-    restore(&format!("@r{last}")).ends_with(21).saying(&name);
-    assert_eq!(hash_of(&restored(&backup, &name, "revision")), live_hash);
+    restore(&format!("@r{last}")).assert_code(21).assert_stderr(&name);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, "revision")), live_hash);
 }
 
 /// A missing segment must not make the changes after it unrestorable too.
 #[test]
 fn prune_keeps_snapshot_needed_after_missing_segment() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let put = |times| (0..times).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
 
     put(2);
-    archived(&cluster, &agents);
-    let before = segments(&backup, "live");
+    wait_for_archive(&cluster, &agents);
+    let before = segment_keys(&backup, "live");
     put(2);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     let lost_segment =
-        segments(&backup, "live").into_iter().find(|key| !before.contains(key)).unwrap();
+        segment_keys(&backup, "live").into_iter().find(|key| !before.contains(key)).unwrap();
 
     let middle_id = backup.save();
     put(2);
-    let later_revision = archived(&cluster, &agents);
+    let later_revision = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(later_revision)[0];
     put(2);
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
-    std::fs::remove_file(backup.object(&lost_segment)).unwrap();
+    std::fs::remove_file(backup.object_path(&lost_segment)).unwrap();
     cluster.ctl(&["compaction", &last.to_string()]);
     backup.save();
     backup.save();
 
     let prune_actions = |args: &[&str]| {
-        let report = backup.json(&[&["prune", "--keep-last", "1"], args].concat());
+        let report = backup.run_json(&[&["prune", "--keep-last", "1"], args].concat());
         let snapshots = report["snapshots"].as_array().unwrap().clone();
         snapshots
             .into_iter()
@@ -340,6 +353,9 @@ fn prune_keeps_snapshot_needed_after_missing_segment() {
             .collect::<Vec<_>>()
     };
     assert_eq!(prune_actions(&["--dry-run"]), prune_actions(&[]));
-    assert!(backup.ids().contains(&middle_id), "{:?}", backup.ids());
-    assert_eq!(hash_of(&restored(&backup, &format!("@r{later_revision}"), "seen")), live_hash);
+    assert!(backup.snapshot_ids().contains(&middle_id), "{:?}", backup.snapshot_ids());
+    assert_eq!(
+        reported_hash_kv(&restore_exact(&backup, &format!("@r{later_revision}"), "seen")),
+        live_hash
+    );
 }

@@ -3,20 +3,21 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock;
-use etcdr_tests::etcd::{Cluster, Extra};
-use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
+use etcdr_tests::fleet::{Agent, wait_until};
+use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use serde_json::{Value, json};
 
-use super::retention::Later;
+use super::retention::FutureClock;
 use super::{
-    archived, archiving, durable_revision, in_a_second, restore_with_etcdutl, restored, streaming,
+    archiving_agent, durable_revision, mark_point_in_time, restore_exact, restore_with_etcdutl,
+    start_archiving, wait_for_archive,
 };
-use crate::hash_of;
+use crate::reported_hash_kv;
 
 /// A function that rolls a cluster back to a copy of its data directory or to a snapshot file.
 type RollBack = fn(Cluster, &Path, &str) -> Cluster;
@@ -27,11 +28,11 @@ fn roll_back_to_disk_copy(cluster: Cluster, disk: &Path, _: &str) -> Cluster {
     drop(cluster);
     std::fs::remove_dir_all(&members[0].data_dir).unwrap();
     copy_dir(disk, &members[0].data_dir);
-    Cluster::boot(versions::newest(), members, Extra::default())
+    Cluster::from_members(versions::newest(), members, ClusterSettings::default())
 }
 
 fn copy_dir(from: &Path, to: &Path) {
-    finish(command("cp").arg("-r").args([from, to]), &[]).ok();
+    run_to_exit(command("cp").arg("-r").args([from, to]), &[]).assert_ok();
 }
 
 fn put(cluster: &Cluster, value: &str, times: usize) {
@@ -39,11 +40,11 @@ fn put(cluster: &Cluster, value: &str, times: usize) {
 }
 
 /// Restarts the agent against `cluster`, and waits until the agent is archiving.
-fn restart_agent(agent: &mut Agent, backup: &Backup, cluster: &Cluster) {
+fn restart_agent(agent: &mut Agent, backup: &BackupFixture, cluster: &Cluster) {
     agent.config["etcd"]["endpoint"] = cluster.endpoint().into();
-    agent.write();
+    agent.write_config();
     agent.start(backup);
-    until("it archives", || durable_revision(agent).is_some(), || agent.said());
+    wait_until("it archives", || durable_revision(agent).is_some(), || agent.log());
 }
 
 #[test]
@@ -54,22 +55,22 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
         ("an older disk", roll_back_to_disk_copy),
     ];
     for (method, roll_back) in methods {
-        let mut backup = Backup::new();
-        let (mut cluster, mut agents) = archiving(&mut backup, |_| ());
+        let mut backup = BackupFixture::new();
+        let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
         put(&cluster, "before", 5);
         let file = backup.path("before.db");
         let disk = PathBuf::from(backup.path("disk"));
-        backup.run(&["snapshot", "save", &file]).ok();
+        backup.run(&["snapshot", "save", &file]).assert_ok();
         cluster.kill();
         copy_dir(&cluster.members[0].data_dir, &disk);
         cluster.start_member(0);
 
         put(&cluster, "lost", 20);
-        let earlier_revision = archived(&cluster, &agents);
+        let earlier_revision = wait_for_archive(&cluster, &agents);
         let earlier_hash = cluster.hash_kv(earlier_revision)[0];
-        let earlier_time = in_a_second();
+        let earlier_time = mark_point_in_time();
         put(&cluster, "lost", 1);
-        let lost_revision = archived(&cluster, &agents);
+        let lost_revision = wait_for_archive(&cluster, &agents);
         let lost_hash = cluster.hash_kv(lost_revision)[0];
         agents[0].kill();
 
@@ -79,17 +80,21 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
             put(&cluster, "new", 1);
             cluster.ctl(&["lease", "grant", "600"]);
         }
-        backup.watch(&cluster);
+        backup.use_cluster(&cluster);
         let saved_id = backup.save();
-        let receipt = restored(&backup, "now", "saved");
+        let receipt = restore_exact(&backup, "now", "saved");
         assert_eq!(receipt["plan"]["source"], saved_id.as_str(), "{method}: {receipt:#}");
-        assert_eq!(hash_of(&restored(&backup, &earlier_time, "then")), earlier_hash, "{method}");
+        assert_eq!(
+            reported_hash_kv(&restore_exact(&backup, &earlier_time, "then")),
+            earlier_hash,
+            "{method}"
+        );
 
         // A hold must pick the right state too, even though it cannot decrypt the changes.
         let mut hold =
             backup.command(&["snapshot", "hold", &earlier_time, "--reason", "an incident"]);
-        finish(hold.env_remove("ETCDR_IDENTITY"), &[]).ok();
-        let listed = backup.json(&["snapshot", "list"])["snapshots"].clone();
+        run_to_exit(hold.env_remove("ETCDR_IDENTITY"), &[]).assert_ok();
+        let listed = backup.run_json(&["snapshot", "list"])["snapshots"].clone();
         let is_held = |snapshot: &&Value| {
             let reason = snapshot["held"].as_str();
             reason.is_some_and(|reason| reason.contains(wording("hold.point-in-time")))
@@ -100,19 +105,28 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
 
         restart_agent(&mut agents[0], &backup, &cluster);
         put(&cluster, "new", 1);
-        let last = archived(&cluster, &agents);
+        let last = wait_for_archive(&cluster, &agents);
         assert!(last < lost_revision);
-        let receipt = restored(&backup, "now", "now");
-        let diagnostics = || backup.run(&["timeline"]).stdout_text() + &agents[0].said();
+        let receipt = restore_exact(&backup, "now", "now");
+        let diagnostics = || backup.run(&["timeline"]).stdout_text() + &agents[0].log();
         let live_hash = cluster.hash_kv(last)[0];
-        assert_eq!(hash_of(&receipt), live_hash, "{method}, {last}: {receipt:#}{}", diagnostics());
-        assert_eq!(hash_of(&restored(&backup, &earlier_time, "again")), earlier_hash, "{method}");
+        assert_eq!(
+            reported_hash_kv(&receipt),
+            live_hash,
+            "{method}, {last}: {receipt:#}{}",
+            diagnostics()
+        );
+        assert_eq!(
+            reported_hash_kv(&restore_exact(&backup, &earlier_time, "again")),
+            earlier_hash,
+            "{method}"
+        );
 
         // This revision exists in both states, with different data, so its restore is rejected.
         time_of_lost_revision(&backup, last - 4);
         let time = time_of_lost_revision(&backup, lost_revision);
         assert_eq!(
-            hash_of(&restored(&backup, &time, "by its time")),
+            reported_hash_kv(&restore_exact(&backup, &time, "by its time")),
             lost_hash,
             "{method}: {time}"
         );
@@ -123,18 +137,18 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
 #[test]
 #[ignore = "extended: slow"]
 fn rollback_is_detected_despite_identical_heartbeats() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let heartbeat = |cluster: &Cluster| drop(cluster.ctl(&["put", "/beat", "alive"]));
     put(&cluster, "before", 5);
     heartbeat(&cluster);
     let file = backup.path("before.db");
-    backup.run(&["snapshot", "save", &file]).ok();
+    backup.run(&["snapshot", "save", &file]).assert_ok();
 
     put(&cluster, "lost", 3);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     heartbeat(&cluster);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let cluster = restore_with_etcdutl(cluster, &file);
@@ -142,18 +156,18 @@ fn rollback_is_detected_despite_identical_heartbeats() {
     heartbeat(&cluster);
     restart_agent(&mut agents[0], &backup, &cluster);
     heartbeat(&cluster);
-    let last = archived(&cluster, &agents);
-    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
 }
 
 /// A repeated deployment ends with the same value at the same revision.
 #[test]
 #[ignore = "extended: slow"]
 fn disk_rollback_is_detected_despite_identical_last_change() {
-    let mut backup = Backup::new();
-    let (mut cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
     put(&cluster, "before", 5);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     cluster.kill();
     let disk = PathBuf::from(backup.path("disk"));
     copy_dir(&cluster.members[0].data_dir, &disk);
@@ -166,7 +180,7 @@ fn disk_rollback_is_detected_despite_identical_last_change() {
     };
 
     deploy(&cluster, "lost");
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let cluster = roll_back_to_disk_copy(cluster, &disk, "");
@@ -175,14 +189,14 @@ fn disk_rollback_is_detected_despite_identical_last_change() {
 
     restart_agent(&mut agents[0], &backup, &cluster);
     put(&cluster, "later", 1);
-    let last = archived(&cluster, &agents);
-    assert_eq!(hash_of(&restored(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    let last = wait_for_archive(&cluster, &agents);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
 }
 
 /// A site that lost its cluster and its primary repository. The cluster has been restored, and its
 /// changes have been archived to a new primary repository.
 struct LostSite {
-    backup: Backup,
+    backup: BackupFixture,
     /// The URL of the replica, which still has the changes of the lost cluster.
     replica: String,
     cluster: Cluster,
@@ -194,30 +208,30 @@ struct LostSite {
 
 /// Builds a [`LostSite`]. If `is_replica_configured`, the agent's configuration lists the replica.
 fn lose_site(is_replica_configured: bool) -> LostSite {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let replica = format!("file://{}", backup.path("second"));
-    backup.run(&["--repository", &replica, "init", "--no-encryption"]).ok();
+    backup.run(&["--repository", &replica, "init", "--no-encryption"]).assert_ok();
     let repositories = json!([{ "name": "second", "url": replica, "copy": true }]);
-    let (cluster, mut agents) = archiving(&mut backup, |config| {
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         if is_replica_configured {
             config["repositories"] = repositories;
         }
     });
 
     let file = backup.path("before.db");
-    backup.run(&["snapshot", "save", &file]).ok();
+    backup.run(&["snapshot", "save", &file]).assert_ok();
     put(&cluster, "lost", 5);
-    let lost_revision = archived(&cluster, &agents);
+    let lost_revision = wait_for_archive(&cluster, &agents);
     let lost_hash = cluster.hash_kv(lost_revision)[0];
-    backup.run(&["copy", "--all", "--to", &replica]).ok();
+    backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
     agents[0].kill();
 
-    std::fs::remove_dir_all(backup.object("")).unwrap();
-    backup.run(&["init", "--recipient", &backup.recipient()]).ok();
+    std::fs::remove_dir_all(backup.object_path("")).unwrap();
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
     let cluster = restore_with_etcdutl(cluster, &file);
     restart_agent(&mut agents[0], &backup, &cluster);
     put(&cluster, "new", 3);
-    let last_revision = archived(&cluster, &agents);
+    let last_revision = wait_for_archive(&cluster, &agents);
     agents[0].kill();
     LostSite { backup, replica, cluster, lost_point: (lost_revision, lost_hash), last_revision }
 }
@@ -225,21 +239,21 @@ fn lose_site(is_replica_configured: bool) -> LostSite {
 #[test]
 fn copy_skips_timeline_that_conflicts_with_replica() {
     let LostSite { backup, replica, cluster, lost_point, last_revision } = lose_site(false);
-    let output = backup.run(&["copy", "--all", "--to", &replica]).ends_with(3);
+    let output = backup.run(&["copy", "--all", "--to", &replica]).assert_code(3);
     assert!(output.stdout_text().contains(wording("copy.conflicting-timeline")), "{output:?}");
 
     let restored_hash = |repository: &str, name: &str| {
         let dir = backup.path(&format!("from-{}", name.trim_start_matches('@')));
         let flags = ["--name", "m0", "--bump-revision", "0", "--data-dir", &dir];
         let args = ["--repository", repository, "restore", name];
-        hash_of(&backup.json(&[&args[..], &flags[..]].concat()))
+        reported_hash_kv(&backup.run_json(&[&args[..], &flags[..]].concat()))
     };
     assert_eq!(restored_hash(&replica, &format!("@r{}", lost_point.0)), lost_point.1);
 
     // Copying to a new repository works, as the message suggests.
     let third = format!("file://{}", backup.path("third"));
-    backup.run(&["--repository", &third, "init", "--no-encryption"]).ok();
-    backup.run(&["copy", "--all", "--to", &third]).ok();
+    backup.run(&["--repository", &third, "init", "--no-encryption"]).assert_ok();
+    backup.run(&["copy", "--all", "--to", &third]).assert_ok();
     assert_eq!(restored_hash(&third, "now"), cluster.hash_kv(last_revision)[0]);
 }
 
@@ -252,24 +266,24 @@ fn new_timeline_avoids_names_used_in_configured_replica() {
         lost_point: (lost_revision, lost_hash),
         last_revision,
     } = lose_site(true);
-    backup.run(&["copy", "--all", "--to", &replica]).ok();
+    backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
 
     // Copy the replica back to the primary repository, as an operator would after such a loss.
-    let primary = format!("file://{}", backup.object("").display());
+    let primary = format!("file://{}", backup.object_path("").display());
     let copy_back = ["--repository", &replica, "copy", "--all", "--to", &primary];
-    let copied = backup.json(&copy_back);
+    let copied = backup.run_json(&copy_back);
     assert!(copied["changes"]["apart"].is_null(), "{copied:#}");
 
     let restored_hash = |name: &str| {
         let dir = backup.path(&format!("restored/{name}"));
         let flags = ["--name", "m0", "--bump-revision", "0", "--data-dir", &dir];
         let args = ["--repository", &replica, "restore", name];
-        hash_of(&backup.json(&[&args[..], &flags[..]].concat()))
+        reported_hash_kv(&backup.run_json(&[&args[..], &flags[..]].concat()))
     };
     let lost_time = time_of_lost_revision(&backup, lost_revision);
     for (name, hash) in [("now", cluster.hash_kv(last_revision)[0]), (&lost_time, lost_hash)] {
         assert_eq!(restored_hash(name), hash, "{name}");
-        assert_eq!(hash_of(&restored(&backup, name, &format!("first-{name}"))), hash);
+        assert_eq!(reported_hash_kv(&restore_exact(&backup, name, &format!("first-{name}"))), hash);
     }
 }
 
@@ -277,30 +291,34 @@ fn new_timeline_avoids_names_used_in_configured_replica() {
 /// same cluster ID from its flags.
 #[test]
 fn empty_cluster_with_same_id_does_not_hide_lost_cluster() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     put(&cluster, "lost", 20);
-    let lost = archived(&cluster, &agents);
+    let lost = wait_for_archive(&cluster, &agents);
     let hash = cluster.hash_kv(lost)[0];
 
     let members = cluster.members.clone();
     drop(cluster);
     std::fs::remove_dir_all(&members[0].data_dir).unwrap();
-    let cluster = Cluster::boot(versions::newest(), members, Extra::default());
+    let cluster = Cluster::from_members(versions::newest(), members, ClusterSettings::default());
     agents[0].kill();
     restart_agent(&mut agents[0], &backup, &cluster);
 
     let dir = backup.path("none");
     let now = ["restore", "now", "--data-dir", &dir, "--name", "m0"];
-    let output = backup.run(&now).ends_with(3).saying(wording("pitr.rolled-back"));
-    assert_eq!(hash_of(&restored(&backup, &suggested_time(&output), "lost")), hash);
+    let output = backup.run(&now).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, &suggested_time(&output), "lost")), hash);
 
     let other = backup.path("other");
     let latest = ["restore", "latest", "--data-dir", &other, "--name", "m0", "--dry-run"];
-    backup.run(&latest).ends_with(3).saying(wording("pitr.rolled-back"));
-    backup.run(&["verify", "now"]).ends_with(3).saying(wording("pitr.rolled-back"));
+    backup.run(&latest).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
+    backup.run(&["verify", "now"]).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
     assert_eq!(
-        hash_of(&restored(&backup, &time_of_lost_revision(&backup, lost), "by revision")),
+        reported_hash_kv(&restore_exact(
+            &backup,
+            &time_of_lost_revision(&backup, lost),
+            "by revision"
+        )),
         hash
     );
 }
@@ -320,8 +338,8 @@ fn suggested_recovery_point(agent: &Agent) -> Option<String> {
 #[test]
 #[ignore = "extended: slow"]
 fn agent_suggests_restore_of_last_change_after_each_loss() {
-    let mut backup = Backup::new();
-    let (mut cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let members = cluster.members.clone();
     let dir = members[0].data_dir.clone();
     let agent = &mut agents[0];
@@ -329,64 +347,68 @@ fn agent_suggests_restore_of_last_change_after_each_loss() {
     for (loss, expected_prefix) in [("first", "@"), ("second", "now@")] {
         put(&cluster, loss, 20);
         let last = cluster.revision();
-        until("it is archived", || durable_revision(agent) >= Some(last), || agent.said());
+        wait_until("it is archived", || durable_revision(agent) >= Some(last), || agent.log());
         let hash = cluster.hash_kv(last)[0];
 
         agent.kill();
         drop(cluster);
         std::fs::remove_dir_all(&dir).unwrap();
-        cluster = Cluster::boot(versions::newest(), members.clone(), Extra::default());
+        cluster =
+            Cluster::from_members(versions::newest(), members.clone(), ClusterSettings::default());
         restart_agent(agent, &backup, &cluster);
 
         let is_suggested = || {
             suggested_recovery_point(agent).is_some_and(|name| name.starts_with(expected_prefix))
         };
-        until("what was lost", is_suggested, || agent.status().to_string());
+        wait_until("what was lost", is_suggested, || agent.status().to_string());
         assert_eq!(agent.status()["newest"]["on_target"], false);
         let name = suggested_recovery_point(agent).unwrap();
-        assert_eq!(hash_of(&restored(&backup, &name, loss)), hash, "{name}");
+        assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, loss)), hash, "{name}");
 
         agent.kill();
         drop(cluster);
         std::fs::remove_dir_all(&dir).unwrap();
-        backup.run(&["restore", &name, "--data-dir", dir.to_str().unwrap(), "--name", "m0"]).ok();
-        cluster = Cluster::boot(versions::newest(), members.clone(), Extra::default());
+        backup
+            .run(&["restore", &name, "--data-dir", dir.to_str().unwrap(), "--name", "m0"])
+            .assert_ok();
+        cluster =
+            Cluster::from_members(versions::newest(), members.clone(), ClusterSettings::default());
         restart_agent(agent, &backup, &cluster);
         let is_healthy = || {
             suggested_recovery_point(agent).is_none()
                 && agent.status()["newest"]["on_target"] == true
         };
-        until("all is well", is_healthy, || agent.status().to_string());
+        wait_until("all is well", is_healthy, || agent.status().to_string());
     }
     agent.kill();
 }
 
 /// Checks that a revision from before a rollback is rejected, and returns the point in time that
 /// the error suggests instead.
-fn time_of_lost_revision(backup: &Backup, revision: i64) -> String {
+fn time_of_lost_revision(backup: &BackupFixture, revision: i64) -> String {
     let dir = backup.path("none");
     let args = ["restore", &format!("@r{revision}"), "--data-dir", &dir, "--name", "m0"];
-    let output = backup.run(&args).ends_with(21).saying(wording("pitr.before-rollback"));
+    let output = backup.run(&args).assert_code(21).assert_stderr(wording("pitr.before-rollback"));
     suggested_time(&output)
 }
 
 /// Returns the first `@<time>` that stderr quotes in backticks.
-fn suggested_time(output: &Said) -> String {
+fn suggested_time(output: &CommandOutput) -> String {
     output.stderr.split('`').find(|word| word.starts_with('@')).unwrap().to_owned()
 }
 
 /// Expiry applies to each repository separately, so a replica can keep changes for longer.
 #[test]
 fn replica_keeps_changes_that_expired_in_primary_repository() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let replica = format!("file://{}", backup.path("second"));
-    backup.run(&["--repository", &replica, "init", "--no-encryption"]).ok();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    backup.run(&["--repository", &replica, "init", "--no-encryption"]).assert_ok();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     put(&cluster, "old", 5);
-    let old_revision = archived(&cluster, &agents);
+    let old_revision = wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
-    let copy_to_replica = || drop(backup.run(&["copy", "--all", "--to", &replica]).ok());
+    let copy_to_replica = || drop(backup.run(&["copy", "--all", "--to", &replica]).assert_ok());
     copy_to_replica();
     // After this compaction, later snapshots contain none of the old revisions.
     cluster.ctl(&["compaction", &old_revision.to_string()]);
@@ -395,93 +417,94 @@ fn replica_keeps_changes_that_expired_in_primary_repository() {
     }
 
     for days in [30, 60] {
-        Later::new(&backup, days).save(&backup);
+        FutureClock::new(&backup, days).save(&backup);
     }
-    Later::new(&backup, 60).run(&backup, &["prune", "--keep-last", "9"]).ok();
+    FutureClock::new(&backup, 60).run(&backup, &["prune", "--keep-last", "9"]).assert_ok();
 
     let dir = backup.path("none");
     let source = format!("@r{}", old_revision - 1);
     let restore = ["restore", &source, "--dry-run", "--data-dir", &dir, "--name", "m0"];
-    backup.run(&restore).ends_with(21);
+    backup.run(&restore).assert_code(21);
     copy_to_replica();
-    backup.run(&["--repository", &replica, "prune", "--keep-last", "9"]).ok();
+    backup.run(&["--repository", &replica, "prune", "--keep-last", "9"]).assert_ok();
     assert!(backup.run(&[&["--repository", &replica], &restore[..]].concat()).code != 21);
 }
 
 #[test]
 #[ignore = "extended: slow"]
 fn temporary_clock_skew_does_not_affect_later_timestamps() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     put(&cluster, "1", 1);
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
-    let (variable, library) = clock::ahead(Path::new(&backup.path("")), 300);
-    backup.set(&variable, &library);
-    let mut ahead = [streaming(&backup, "ahead", cluster.endpoint())];
+    let (variable, library) = clock::shifted_clock_env(Path::new(&backup.path("")), 300);
+    backup.set_env(&variable, &library);
+    let mut ahead = [archiving_agent(&backup, "ahead", cluster.endpoint())];
     ahead[0].start(&backup);
     for value in 0..12 {
         put(&cluster, &value.to_string(), 1);
-        archived(&cluster, &ahead);
+        wait_for_archive(&cluster, &ahead);
     }
     ahead[0].kill();
-    backup.unset(&variable);
+    backup.unset_env(&variable);
 
     restart_agent(&mut agents[0], &backup, &cluster);
     put(&cluster, "later", 1);
-    let last = archived(&cluster, &agents);
-    let point_in_time = in_a_second();
+    let last = wait_for_archive(&cluster, &agents);
+    let point_in_time = mark_point_in_time();
     put(&cluster, "latest", 1);
-    archived(&cluster, &agents);
-    assert_eq!(restored(&backup, &point_in_time, "then")["plan"]["revision"], last);
+    wait_for_archive(&cluster, &agents);
+    assert_eq!(restore_exact(&backup, &point_in_time, "then")["plan"]["revision"], last);
 }
 
 /// An operator restores the wrong recovery point, notices, and starts the original cluster again.
 #[test]
 #[ignore = "extended: slow"]
 fn original_cluster_is_restorable_after_restore_is_undone() {
-    let mut backup = Backup::new();
-    let (mut cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
     put(&cluster, "old", 5);
-    archived(&cluster, &agents);
-    let old_cluster_id = backup.json(&["snapshot", "list"])["snapshots"][0]["cluster_id"].clone();
+    wait_for_archive(&cluster, &agents);
+    let old_cluster_id =
+        backup.run_json(&["snapshot", "list"])["snapshots"][0]["cluster_id"].clone();
 
     cluster.kill();
     let mut member = cluster.members[0].clone();
-    let peer = format!("{}={}", member.name, member.peer);
+    let peer = format!("{}={}", member.name, member.peer_url);
     member.data_dir = PathBuf::from(backup.path("wrong"));
     let flags = ["--name", &member.name, "--initial-cluster", &peer, "--data-dir"];
     let dir = member.data_dir.display().to_string();
-    backup.run(&[&["restore", "@r3"], &flags[..], &[&dir]].concat()).ok();
-    let wrong = Cluster::boot(versions::newest(), vec![member], Extra::default());
+    backup.run(&[&["restore", "@r3"], &flags[..], &[&dir]].concat()).assert_ok();
+    let wrong = Cluster::from_members(versions::newest(), vec![member], ClusterSettings::default());
     agents[0].kill();
     restart_agent(&mut agents[0], &backup, &wrong);
     put(&wrong, "wrong", 3);
-    archived(&wrong, &agents);
+    wait_for_archive(&wrong, &agents);
     agents[0].kill();
 
     drop(wrong);
     cluster.start_member(0);
     restart_agent(&mut agents[0], &backup, &cluster);
     put(&cluster, "on", 3);
-    let last = archived(&cluster, &agents);
+    let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last)[0];
 
     // `now` is ambiguous, because etcdr cannot determine that the other cluster is gone.
     let dir = backup.path("none");
     let now = ["restore", "now", "--data-dir", &dir, "--name", "m0"];
     let name = format!("now@{}", old_cluster_id.as_str().unwrap());
-    backup.run(&now).ends_with(21).saying("now@");
-    assert_eq!(hash_of(&restored(&backup, &name, "by its id")), live_hash);
+    backup.run(&now).assert_code(21).assert_stderr("now@");
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, "by its id")), live_hash);
 
     // Delete the other cluster's snapshots, as the error suggests.
-    let listed = backup.json(&["snapshot", "list"])["snapshots"].clone();
+    let listed = backup.run_json(&["snapshot", "list"])["snapshots"].clone();
     let is_from_other_cluster = |snapshot: &&Value| snapshot["cluster_id"] != old_cluster_id;
     for snapshot in listed.as_array().unwrap().iter().filter(is_from_other_cluster) {
         backup
             .run(&["snapshot", "delete", snapshot["id"].as_str().unwrap(), "--yes", "--force"])
-            .ok();
+            .assert_ok();
     }
-    assert_eq!(hash_of(&restored(&backup, "now", "now")), live_hash);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), live_hash);
 }

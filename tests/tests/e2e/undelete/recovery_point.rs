@@ -1,13 +1,13 @@
 //! The recovery point that `undelete` selects by default and that `stream history` suggests.
 
-use etcdr_tests::backup::Backup;
+use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use serde_json::json;
 
 use super::safety::put_object;
 use super::{APPLY_FLAGS, get_value, put};
 use crate::one_member_cluster;
-use crate::stream::{archived, archiving};
+use crate::stream::{start_archiving, wait_for_archive};
 
 const PRICES: &str = "configmaps/shop/prices";
 const NAMESPACE: &str = "namespaces/shop";
@@ -23,8 +23,8 @@ fn delete(cluster: &Cluster, path: &str) {
 
 #[test]
 fn undelete_selects_archived_revision_before_deletion_started() {
-    let mut backup = Backup::new();
-    let (cluster, mut agents) = archiving(&mut backup, |_| ());
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let long_path = format!("secrets/shop/{}", "long-".repeat(20) + "name");
     for path in [NAMESPACE, PRICES, "configmaps/shop/old", &long_path] {
         put_object(&cluster, path, json!({}));
@@ -40,23 +40,27 @@ fn undelete_selects_archived_revision_before_deletion_started() {
     for path in [&long_path, PRICES, NAMESPACE] {
         delete(&cluster, path);
     }
-    archived(&cluster, &agents);
+    wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
     let cases = [("cm/old", before_old), ("cm/prices", before_namespace), ("-q", before_namespace)];
     for (arg, revision) in cases {
-        let report = backup.json(&["undelete", arg, "-n", "shop"]);
+        let report = backup.run_json(&["undelete", arg, "-n", "shop"]);
         let pinned = format!("etcdr undelete @r{revision} {arg} -n shop --output json --yes");
         assert_eq!(report["pinned_command"], pinned.as_str());
     }
-    backup.run(&["undelete", "cm/typo", "-n", "shop"]).ends_with(1);
-    assert_eq!(backup.json(&["undelete", "-n", "shop", APPLY_FLAGS[0], APPLY_FLAGS[1]])["back"], 3);
+    backup.run(&["undelete", "cm/typo", "-n", "shop"]).assert_code(1);
+    assert_eq!(
+        backup.run_json(&["undelete", "-n", "shop", APPLY_FLAGS[0], APPLY_FLAGS[1]])["back"],
+        3
+    );
     assert!(get_value(&cluster, &format!("/registry/{PRICES}")).contains("last"));
 
-    backup.set("COLUMNS", "80");
-    let history = |flags: &[&str]| backup.run(&[&["stream", "history", "/"], flags].concat()).ok();
+    backup.set_env("COLUMNS", "80");
+    let history =
+        |flags: &[&str]| backup.run(&[&["stream", "history", "/"], flags].concat()).assert_ok();
     let table =
-        history(&[]).saying(&format!("undelete @r{before_namespace} -n shop")).stdout_text();
+        history(&[]).assert_stderr(&format!("undelete @r{before_namespace} -n shop")).stdout_text();
     let mut rows = table.lines().filter(|line| line.starts_with("@r"));
     assert!(rows.all(|row| row.chars().count() <= 80), "{table}");
     assert!(table.contains("long-name") && !table.contains("leader"), "{table}");
@@ -66,7 +70,7 @@ fn undelete_selects_archived_revision_before_deletion_started() {
 
 #[test]
 fn without_archive_undelete_selects_newest_snapshot_before_deletion() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     put_object(&cluster, NAMESPACE, json!({}));
     put_object(&cluster, PRICES, json!({}));
@@ -81,6 +85,6 @@ fn without_archive_undelete_selects_newest_snapshot_before_deletion() {
 
     let key = format!("/registry/{PRICES}");
     for args in [&["-n", "shop"][..], &["configmap/prices", "-n", "shop"], &[&key, "--prefix"]] {
-        assert_eq!(backup.json(&[&["undelete"], args].concat())["from"], intact_id.as_str());
+        assert_eq!(backup.run_json(&[&["undelete"], args].concat())["from"], intact_id.as_str());
     }
 }

@@ -5,9 +5,9 @@
 
 use std::fs;
 
-use etcdr_tests::backup::{Backup, assert_valid};
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::until;
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
@@ -37,14 +37,14 @@ fn crd_with_version(version: &str) -> Value {
 }
 
 fn mod_revision(cluster: &Cluster, path: &str) -> Value {
-    cluster.ask(&["get", &format!("/registry/{path}")])["kvs"][0]["mod_revision"].clone()
+    cluster.ctl_json(&["get", &format!("/registry/{path}")])["kvs"][0]["mod_revision"].clone()
 }
 
 const CRD: &str = "apiextensions.k8s.io/customresourcedefinitions/mice.a.io";
 
 #[test]
 fn harmful_writes_are_blocked_and_the_rest_is_restored() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let address = json!({"spec": {"clusterIP": "10.96.0.5"}});
     let mut claim = owned_by("apps/v1", "StatefulSet", "statefulsets/shop/db");
@@ -83,8 +83,8 @@ fn harmful_writes_are_blocked_and_the_rest_is_restored() {
 
     let args = ["undelete", "latest", "/registry/", "--prefix", "--replace", "-o", "json"];
     let before = cluster.revision();
-    let report = backup.run(&[&args[..], &APPLY_FLAGS].concat()).ends_with(3).json();
-    assert_valid(&report);
+    let report = backup.run(&[&args[..], &APPLY_FLAGS].concat()).assert_code(3).json();
+    assert_matches_schema(&report);
     for (path, _, expected) in objects {
         let name = path.rsplit('/').next().unwrap();
         assert_eq!(report_entry(&report, name)["verdict"], expected, "{path}: {report}");
@@ -101,7 +101,7 @@ fn harmful_writes_are_blocked_and_the_rest_is_restored() {
 
 #[test]
 fn objects_that_do_not_persist_and_missing_names_are_reported() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let path = |name| format!("configmaps/shop/{name}");
     for name in ["stays", "deleted", "recreated", "marked"] {
@@ -113,7 +113,7 @@ fn objects_that_do_not_persist_and_missing_names_are_reported() {
     let final_revision = cluster.revision() + 4;
     let args = ["undelete", "latest", "cm", "-n", "shop", "--yes", "--watch=5s", "--receipt=r"];
     let mut running = backup.spawn(&args);
-    until("the writes", || cluster.revision() == final_revision, String::new);
+    wait_until("the writes", || cluster.revision() == final_revision, String::new);
 
     let marked = json!({"metadata": {"deletionTimestamp": "t"}});
     let script = format!(
@@ -123,7 +123,7 @@ fn objects_that_do_not_persist_and_missing_names_are_reported() {
         path("marked"),
         marked.to_string()
     );
-    cluster.ctl_with(&["txn"], script.as_bytes());
+    cluster.ctl_with_stdin(&["txn"], script.as_bytes());
     put_object(&cluster, &path("recreated"), json!({}));
 
     assert_eq!(running.wait(), 3, "{}", running.log());
@@ -135,13 +135,13 @@ fn objects_that_do_not_persist_and_missing_names_are_reported() {
     }
 
     let args = ["undelete", "latest", "cm/deleted", "cm/typo", "-n", "shop", "-o", "json"];
-    let report = backup.run(&[&args[..], &APPLY_FLAGS].concat()).ends_with(3).json();
+    let report = backup.run(&[&args[..], &APPLY_FLAGS].concat()).assert_code(3).json();
     assert_eq!((&report["back"], &report["not_found"]), (&json!(1), &json!(["cm/typo -n shop"])));
 }
 
 #[test]
 fn preview_reports_how_target_cluster_relates_to_source() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let source = one_member_cluster(&mut backup);
     put(&source, "/a", "1");
     put(&source, "/b", "2");
@@ -151,7 +151,7 @@ fn preview_reports_how_target_cluster_relates_to_source() {
 
     let preview = |cluster: &Cluster, code, relation: &str| {
         let args = ["undelete", "latest", "/b", "-o", "json", "--endpoints", cluster.endpoint()];
-        let target = backup.run(&args).ends_with(code).json()["target"].clone();
+        let target = backup.run(&args).assert_code(code).json()["target"].clone();
         assert_eq!(target["endpoint"], cluster.endpoint());
         assert_eq!(target["relation"], relation);
     };
@@ -161,58 +161,59 @@ fn preview_reports_how_target_cluster_relates_to_source() {
     put(&other, "/a", "1");
     preview(&other, 0, "same_data");
 
-    let report = backup.json(&["undelete", "latest", "/b", "--yes"]);
+    let report = backup.run_json(&["undelete", "latest", "/b", "--yes"]);
     let receipt = report["receipt"].as_str().unwrap();
     let args = ["undelete", "--undo", receipt, "--yes", "--endpoints", other.endpoint()];
-    backup.run(&args).ends_with(2).saying(wording("undelete.other-cluster"));
+    backup.run(&args).assert_code(2).assert_stderr(wording("undelete.other-cluster"));
 }
 
 #[test]
 fn undo_restores_any_value_and_reports_keys_it_cannot_revert() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let keys = ["/binary", "/changed", "/empty", "/leased"];
     keys.iter().for_each(|key| put(&cluster, key, "old-secret"));
     backup.save();
 
-    let lease = format!("{:x}", cluster.ask(&["lease", "grant", "600"])["ID"].as_i64().unwrap());
-    cluster.ctl_with(&["put", "/binary"], b"\0\xff\n\n");
+    let lease =
+        format!("{:x}", cluster.ctl_json(&["lease", "grant", "600"])["ID"].as_i64().unwrap());
+    cluster.ctl_with_stdin(&["put", "/binary"], b"\0\xff\n\n");
     put(&cluster, "/changed", "new-secret");
     put(&cluster, "/empty", "");
     cluster.ctl(&["put", "/leased", "new-secret", "--lease", &lease]);
     let value_and_lease = |key| {
-        let stored = cluster.ask(&["get", key])["kvs"][0].clone();
+        let stored = cluster.ctl_json(&["get", key])["kvs"][0].clone();
         (stored["value"].clone(), stored["lease"].clone())
     };
     let before = keys.map(value_and_lease);
 
     let args = ["undelete", "latest", "/", "--prefix", "--replace", "--yes"];
     let revision = cluster.revision();
-    backup.run(&[&args[..], &["--receipt", "keys/identity.txt/r"]].concat()).ends_with(1);
-    backup.run(&[&args[..], &["--receipt", "keys/identity.txt"]].concat()).ends_with(1);
+    backup.run(&[&args[..], &["--receipt", "keys/identity.txt/r"]].concat()).assert_code(1);
+    backup.run(&[&args[..], &["--receipt", "keys/identity.txt"]].concat()).assert_code(1);
     assert_eq!(cluster.revision(), revision, "nothing is written without a receipt");
 
-    let report = backup.json(&args);
+    let report = backup.run_json(&args);
     let receipt = fs::read_to_string(report["receipt"].as_str().unwrap()).unwrap();
     assert!(!receipt.contains("-secret") && !receipt.contains("LXNlY3JldA"), "{receipt}");
     put(&cluster, "/changed", "newer");
-    run_as_printed(&report["undo_commands"][0]).ends_with(3);
+    run_as_printed(&report["undo_commands"][0]).assert_code(3);
     assert_eq!(get_value(&cluster, "/changed"), "newer");
     for index in [0, 2, 3] {
         assert_eq!(value_and_lease(keys[index]), before[index], "{}", keys[index]);
     }
 
-    let report = backup.json(&args);
+    let report = backup.run_json(&args);
     put(&cluster, "/later", "1");
     cluster.ctl(&["compact", &cluster.revision().to_string()]);
-    let undone = run_as_printed(&report["undo_commands"][0]).ends_with(3).stdout_text();
+    let undone = run_as_printed(&report["undo_commands"][0]).assert_code(3).stdout_text();
     assert!(undone.contains(&wording_with("undelete.undo-result", &[&0, &0, &4])), "{undone}");
     assert_eq!(get_value(&cluster, "/binary"), "old-secret");
 }
 
 #[test]
 fn a_killed_run_can_be_undone() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     put_object(&cluster, "configmaps/shop/a", json!({"data": "old"}));
     backup.save();
@@ -222,18 +223,18 @@ fn a_killed_run_can_be_undone() {
     // The long watch keeps the process from recording its results before it is killed.
     let mut running =
         backup.spawn(&["undelete", key, "--replace", "--yes", "--watch=10m", "--receipt=r"]);
-    until("the write", || get_value(&cluster, key).contains("old"), String::new);
+    wait_until("the write", || get_value(&cluster, key).contains("old"), String::new);
     running.kill();
 
     let receipt: Value = serde_json::from_slice(&fs::read(backup.path("r")).unwrap()).unwrap();
     assert_eq!(receipt["in_progress"], true);
-    run_as_printed(&receipt["undo_commands"][0]).ok();
+    run_as_printed(&receipt["undo_commands"][0]).assert_ok();
     assert!(get_value(&cluster, key).contains("new"));
 }
 
 #[test]
 fn the_undo_of_a_killed_run_reverts_only_its_own_writes() {
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     // These object names cannot be passed to kubectl, so `--undo` deletes the objects itself.
     let paths = ["clusterroles/own@x", "clusterroles/other@x"];
@@ -247,7 +248,7 @@ fn the_undo_of_a_killed_run_reverts_only_its_own_writes() {
     let args = ["undelete", "latest", "/", "--prefix", "--yes", "--watch=10m", "--receipt=r"];
     let mut running = backup.spawn(&args);
     let are_written = || keys.iter().all(|key| get_value(&cluster, key).contains("saved"));
-    until("the writes", are_written, String::new);
+    wait_until("the writes", are_written, String::new);
     running.kill();
 
     // For the undo, this is the same as a run that was killed before it wrote these two keys.
@@ -259,6 +260,6 @@ fn the_undo_of_a_killed_run_reverts_only_its_own_writes() {
     keys[2..].iter().for_each(|key| put(&cluster, key, "updated"));
 
     let receipt: Value = serde_json::from_slice(&fs::read(backup.path("r")).unwrap()).unwrap();
-    run_as_printed(&receipt["undo_commands"][0]).ends_with(3);
+    run_as_printed(&receipt["undo_commands"][0]).assert_code(3);
     assert_eq!(keys.map(|key| get_value(&cluster, key)), ["", "foreign", "", "updated"]);
 }

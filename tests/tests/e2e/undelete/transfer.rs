@@ -2,8 +2,8 @@
 
 use std::fs::{self, File};
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::process::finish;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::process::run_to_exit;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
@@ -11,18 +11,18 @@ use super::{APPLY_FLAGS, SHOP_KEYS, cluster_with_deleted_shop, get_value, object
 
 #[test]
 fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
-    let mut laptop = Backup::new();
+    let mut laptop = BackupFixture::new();
     let cluster = cluster_with_deleted_shop(&mut laptop);
     put(&cluster, SHOP_KEYS[1], "edited");
-    laptop.unset("ETCDCTL_ENDPOINTS");
-    let mut pod = Backup::without_repository();
-    pod.unset("ETCDR_IDENTITY");
-    pod.watch(&cluster);
+    laptop.unset_env("ETCDCTL_ENDPOINTS");
+    let mut pod = BackupFixture::without_repository();
+    pod.unset_env("ETCDR_IDENTITY");
+    pod.use_cluster(&cluster);
 
     let send = ["undelete", "latest", "-n", "shop", "--to", "-"];
-    let data = laptop.run(&send).ok().stdout;
+    let data = laptop.run(&send).assert_ok().stdout;
     let receive = |flags: &[&str], input: &[u8]| {
-        finish(
+        run_to_exit(
             &mut pod.command(&[&["undelete", "--from", "-", "--replace"], flags].concat()),
             input,
         )
@@ -32,11 +32,11 @@ fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
     let mut corrupt = data.clone();
     corrupt[data.len() - 50] ^= 1;
     for input in [&data[..data.len() / 2], &data[..data.len() - 40], &corrupt] {
-        receive(&APPLY_FLAGS, input).ends_with(20);
+        receive(&APPLY_FLAGS, input).assert_code(20);
     }
-    receive(&APPLY_FLAGS, b"").ends_with(1).saying(wording("undelete.needs-stdin"));
+    receive(&APPLY_FLAGS, b"").assert_code(1).assert_stderr(wording("undelete.needs-stdin"));
 
-    let preview = receive(&[], &data).ok().stdout_text();
+    let preview = receive(&[], &data).assert_ok().stdout_text();
     let last_line = preview.lines().last().unwrap();
     assert!(last_line.starts_with(&wording_with("undelete.preview-result", &[&5])), "{preview}");
 
@@ -51,8 +51,8 @@ fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
     assert_eq!(cluster.revision(), before);
 
     let applied = receive(&[APPLY_FLAGS[0], APPLY_FLAGS[1], "--receipt", "-"], &data)
-        .ok()
-        .saying(&wording_with("undelete.result", &[&5, &5]));
+        .assert_ok()
+        .assert_stderr(&wording_with("undelete.result", &[&5, &5]));
     assert_eq!(get_value(&cluster, SHOP_KEYS[1]), object_json(SHOP_KEYS[1], false));
     let text = applied.stdout_text();
     let receipts = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -62,6 +62,6 @@ fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
     );
 
     let truncated = &applied.stdout[..applied.stdout.len() - 10];
-    finish(&mut pod.command(&["undelete", "--undo", "-", "--yes"]), truncated).ok();
+    run_to_exit(&mut pod.command(&["undelete", "--undo", "-", "--yes"]), truncated).assert_ok();
     assert_eq!(get_value(&cluster, SHOP_KEYS[1]), "edited");
 }

@@ -1,39 +1,39 @@
 //! Corrupt, missing, replaced or forged objects. Each check detects its defect, and no bad data
 //! reaches a data directory.
 
-use etcdr_tests::backup::Backup;
-use etcdr_tests::clock::next_second;
-use etcdr_tests::process::Said;
-use etcdr_tests::source::Source;
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::process::CommandOutput;
+use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::Value;
 
-use crate::{assert_nothing_restored, one_member, place_with_snapshot, try_restore};
+use crate::{assert_nothing_restored, backup_with_snapshot, one_member_layout, try_restore};
 
 /// Returns the key of the first object whose key ends with `suffix`.
-fn find_key(backup: &Backup, suffix: &str) -> String {
-    backup.objects().into_iter().find(|key| key.ends_with(suffix)).expect("an object")
+fn find_key(backup: &BackupFixture, suffix: &str) -> String {
+    backup.object_keys().into_iter().find(|key| key.ends_with(suffix)).expect("an object")
 }
 
 /// Returns the object key of the snapshot data.
-fn image_key(backup: &Backup) -> String {
+fn image_key(backup: &BackupFixture) -> String {
     find_key(backup, ".age")
 }
 
-fn manifest_key(backup: &Backup) -> String {
-    backup.objects().into_iter().find(|key| key.contains("/manifests/")).expect("a manifest")
+fn manifest_key(backup: &BackupFixture) -> String {
+    backup.object_keys().into_iter().find(|key| key.contains("/manifests/")).expect("a manifest")
 }
 
-fn modify_object(backup: &Backup, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
-    let path = backup.object(key);
+fn modify_object(backup: &BackupFixture, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    let path = backup.object_path(key);
     let mut bytes = std::fs::read(&path).unwrap();
     change(&mut bytes);
     std::fs::write(&path, bytes).unwrap();
 }
 
 /// Edits the JSON of the stored manifest.
-fn edit_manifest(backup: &Backup, change_value: impl FnOnce(&mut Value)) {
+fn edit_manifest(backup: &BackupFixture, change_value: impl FnOnce(&mut Value)) {
     modify_object(backup, &manifest_key(backup), |bytes| {
         let mut value: Value = serde_json::from_slice(bytes).unwrap();
         change_value(&mut value);
@@ -44,12 +44,13 @@ fn edit_manifest(backup: &Backup, change_value: impl FnOnce(&mut Value)) {
 /// Asserts that both restore and export exit with `code` and write nothing. Returns the restore's
 /// output.
 #[track_caller]
-fn assert_restore_and_export_fail(backup: &Backup, code: i32) -> Said {
-    let output = try_restore(backup, &["latest"], &one_member(backup), &[]).ends_with(code);
+fn assert_restore_and_export_fail(backup: &BackupFixture, code: i32) -> CommandOutput {
+    let output =
+        try_restore(backup, &["latest"], &one_member_layout(backup), &[]).assert_code(code);
     assert_nothing_restored(backup);
 
     let file = backup.path("exported.db");
-    backup.run(&["snapshot", "export", "latest", &file]).ends_with(code);
+    backup.run(&["snapshot", "export", "latest", &file]).assert_code(code);
     assert!(!std::path::Path::new(&file).exists(), "a damaged snapshot was exported");
     output
 }
@@ -57,9 +58,9 @@ fn assert_restore_and_export_fail(backup: &Backup, code: i32) -> Said {
 /// A record with an impossible key version is restored, with a warning in the output and receipt.
 #[test]
 fn impossible_key_version_is_restored_with_visible_warning() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     let file = backup.path("exported.db");
-    backup.run(&["snapshot", "export", "latest", &file]).ok();
+    backup.run(&["snapshot", "export", "latest", &file]).assert_ok();
 
     let mut bytes = std::fs::read(&file).unwrap();
     // Without its checksum, the file is a raw database copy, so only its records can be checked.
@@ -72,87 +73,92 @@ fn impossible_key_version_is_restored_with_visible_warning() {
     bytes[offset + 5] = 3;
     std::fs::write(&file, bytes).unwrap();
 
-    let output = try_restore(&backup, &["--file", &file], &one_member(&backup), &[]).ends_with(3);
-    let output = output.saying("warning: mvcc.version at ");
+    let output =
+        try_restore(&backup, &["--file", &file], &one_member_layout(&backup), &[]).assert_code(3);
+    let output = output.assert_stderr("warning: mvcc.version at ");
     let receipt = std::fs::read_to_string(backup.path("restored/m0.etcdr-receipt.txt"));
     assert!(receipt.unwrap().contains("mvcc.version at "), "{}", output.stderr);
 }
 
 #[test]
 fn bit_flip_anywhere_in_snapshot_data_is_detected() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     let key = image_key(&backup);
-    let size = std::fs::metadata(backup.object(&key)).unwrap().len();
+    let size = std::fs::metadata(backup.object_path(&key)).unwrap().len();
     let size = usize::try_from(size).unwrap();
 
     // Offsets in the age header, the first chunk, the middle, the seek table and the last byte.
     for position in [10, 300, size / 2, size - 60, size - 1] {
         modify_object(&backup, &key, |bytes| bytes[position] ^= 0x10);
         for level in ["object", "content", "structure"] {
-            backup.run(&["verify", "latest", "--level", level]).ends_with(20);
+            backup.run(&["verify", "latest", "--level", level]).assert_code(20);
         }
-        backup.run(&["verify", "latest", "--level", "manifest"]).ok();
-        let output = try_restore(&backup, &["latest"], &one_member(&backup), &[]);
+        backup.run(&["verify", "latest", "--level", "manifest"]).assert_ok();
+        let output = try_restore(&backup, &["latest"], &one_member_layout(&backup), &[]);
         assert!(matches!(output.code, 12 | 20), "at {position}: {output:?}");
         assert_nothing_restored(&backup);
         modify_object(&backup, &key, |bytes| bytes[position] ^= 0x10);
     }
 
-    backup.run(&["verify", "latest", "--level", "structure"]).ok();
+    backup.run(&["verify", "latest", "--level", "structure"]).assert_ok();
 }
 
 #[test]
 fn wrong_size_of_snapshot_data_is_detected_without_decryption_key() {
-    let (mut backup, _) = place_with_snapshot(versions::newest());
-    backup.unset("ETCDR_IDENTITY");
+    let (mut backup, _) = backup_with_snapshot(versions::newest());
+    backup.unset_env("ETCDR_IDENTITY");
     let key = image_key(&backup);
-    let original = std::fs::read(backup.object(&key)).unwrap();
+    let original = std::fs::read(backup.object_path(&key)).unwrap();
 
     for content in
         [&original[..original.len() - 1], &original[..0], &[&original[..], b"x"].concat()]
     {
-        std::fs::write(backup.object(&key), content).unwrap();
-        backup.run(&["verify", "latest", "--level", "object"]).ends_with(20);
+        std::fs::write(backup.object_path(&key), content).unwrap();
+        backup.run(&["verify", "latest", "--level", "object"]).assert_code(20);
     }
 
-    std::fs::write(backup.object(&key), &original).unwrap();
-    backup.run(&["verify", "latest", "--level", "object"]).ok();
+    std::fs::write(backup.object_path(&key), &original).unwrap();
+    backup.run(&["verify", "latest", "--level", "object"]).assert_ok();
 }
 
 #[test]
 fn missing_data_is_corruption_but_data_without_manifest_is_no_snapshot() {
-    let (backup, id) = place_with_snapshot(versions::newest());
+    let (backup, id) = backup_with_snapshot(versions::newest());
     let image = image_key(&backup);
     let manifest = manifest_key(&backup);
-    let image_bytes = std::fs::read(backup.object(&image)).unwrap();
-    std::fs::remove_file(backup.object(&image)).unwrap();
-    assert_eq!(backup.ids(), [id]);
-    backup.run(&["verify", "latest", "--level", "object"]).ends_with(20);
-    assert_restore_and_export_fail(&backup, 20).saying(&image);
+    let image_bytes = std::fs::read(backup.object_path(&image)).unwrap();
+    std::fs::remove_file(backup.object_path(&image)).unwrap();
+    assert_eq!(backup.snapshot_ids(), [id]);
+    backup.run(&["verify", "latest", "--level", "object"]).assert_code(20);
+    assert_restore_and_export_fail(&backup, 20).assert_stderr(&image);
 
-    std::fs::write(backup.object(&image), image_bytes).unwrap();
-    std::fs::remove_file(backup.object(&manifest)).unwrap();
-    assert_eq!(backup.ids(), Vec::<String>::new());
+    std::fs::write(backup.object_path(&image), image_bytes).unwrap();
+    std::fs::remove_file(backup.object_path(&manifest)).unwrap();
+    assert_eq!(backup.snapshot_ids(), Vec::<String>::new());
     assert_restore_and_export_fail(&backup, 21);
-    assert!(backup.object(&image).exists(), "what cannot be proven replaceable is not deleted");
+    assert!(
+        backup.object_path(&image).exists(),
+        "what cannot be proven replaceable is not deleted"
+    );
 }
 
 #[test]
 fn a_damaged_manifest_is_reported_and_does_not_hide_the_others() {
-    let (backup, first) = place_with_snapshot(versions::newest());
+    let (backup, first) = backup_with_snapshot(versions::newest());
     let damaged = manifest_key(&backup);
-    next_second();
-    let file = Source::of(versions::newest()).file.display().to_string();
-    let second = backup.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
+    wait_for_next_second();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+    let second =
+        backup.run(&["snapshot", "import", &file]).assert_ok().stdout_text().trim().to_owned();
 
     modify_object(&backup, &damaged, |bytes| bytes[0] = b'x');
-    let output = backup.run(&["snapshot", "list", "-o", "json"]).ends_with(3);
+    let output = backup.run(&["snapshot", "list", "-o", "json"]).assert_code(3);
     let list = output.json();
     assert_eq!(list["snapshots"].as_array().unwrap().len(), 1, "{list}");
     assert_eq!(list["snapshots"][0]["id"], second.as_str());
     assert_eq!(list["unusable"].as_array().unwrap().len(), 1, "{list}");
-    backup.run(&["verify", &first, "--level", "manifest"]).ends_with(20);
-    backup.run(&["verify", &second, "--level", "structure"]).ok();
+    backup.run(&["verify", &first, "--level", "manifest"]).assert_code(20);
+    backup.run(&["verify", &second, "--level", "structure"]).assert_ok();
 }
 
 #[test]
@@ -166,7 +172,7 @@ fn manifests_that_contradict_the_image_or_themselves_are_refused() {
         |value| value["image"]["codec"] = serde_json::json!({}),
     ];
     for (number, edit) in changes.into_iter().enumerate() {
-        let (backup, _) = place_with_snapshot(versions::newest());
+        let (backup, _) = backup_with_snapshot(versions::newest());
         edit_manifest(&backup, edit);
         let output = backup.run(&["verify", "latest", "--level", "content"]);
         assert_eq!(output.code, 20, "change {number}: {output:?}");
@@ -177,7 +183,7 @@ fn manifests_that_contradict_the_image_or_themselves_are_refused() {
 /// The object key in a manifest is untrusted input, and must not lead outside the repository.
 #[test]
 fn image_key_cannot_escape_repository() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     std::fs::write(backup.path("outside.db.zst.age"), "secret").unwrap();
     edit_manifest(&backup, |value| value["image"]["key"] = Value::from("../outside.db.zst.age"));
     assert_restore_and_export_fail(&backup, 20);
@@ -185,22 +191,22 @@ fn image_key_cannot_escape_repository() {
 
 #[test]
 fn newer_format_is_reported_as_unsupported() {
-    let (backup, id) = place_with_snapshot(versions::newest());
+    let (backup, id) = backup_with_snapshot(versions::newest());
     edit_manifest(&backup, |value| value["format"] = Value::from(7));
     backup
         .run(&["verify", &id])
-        .ends_with(1)
-        .saying(&wording_with("repository.unsupported-format", &[&7]))
-        .saying(wording("repository.upgrade-etcdr"));
+        .assert_code(1)
+        .assert_stderr(&wording_with("repository.unsupported-format", &[&7]))
+        .assert_stderr(wording("repository.upgrade-etcdr"));
 
-    let list = backup.run(&["snapshot", "list"]).ends_with(3);
+    let list = backup.run(&["snapshot", "list"]).assert_code(3);
     assert!(
         list.stderr.contains(&wording_with("repository.unsupported-format", &[&7])),
         "{}",
         list.stderr
     );
 
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     modify_object(&backup, "etcdr.json", |bytes| {
         let mut value: Value = serde_json::from_slice(bytes).unwrap();
         value["format"] = Value::from(9);
@@ -208,43 +214,43 @@ fn newer_format_is_reported_as_unsupported() {
     });
     backup
         .run(&["snapshot", "list"])
-        .ends_with(1)
-        .saying(&wording_with("repository.unsupported-format", &[&9]));
+        .assert_code(1)
+        .assert_stderr(&wording_with("repository.unsupported-format", &[&9]));
 }
 
 #[test]
 fn unknown_fields_of_a_later_version_are_ignored() {
-    let (backup, _) = place_with_snapshot(versions::newest());
+    let (backup, _) = backup_with_snapshot(versions::newest());
     edit_manifest(&backup, |value| value["something_new"] = Value::from("x"));
-    assert_eq!(backup.ids().len(), 1);
-    backup.run(&["verify", "latest", "--level", "structure"]).ok();
+    assert_eq!(backup.snapshot_ids().len(), 1);
+    backup.run(&["verify", "latest", "--level", "structure"]).assert_ok();
 }
 
 #[test]
 fn wrong_or_missing_decryption_key_is_not_reported_as_corruption() {
-    let (mut backup, _) = place_with_snapshot(versions::newest());
+    let (mut backup, _) = backup_with_snapshot(versions::newest());
     let recipient = backup.recipient();
-    backup.unset("ETCDR_IDENTITY");
-    assert_restore_and_export_fail(&backup, 12).saying(&recipient);
-    backup.run(&["verify", "latest", "--level", "content"]).ends_with(12);
-    backup.run(&["verify", "latest", "--level", "object"]).ok();
+    backup.unset_env("ETCDR_IDENTITY");
+    assert_restore_and_export_fail(&backup, 12).assert_stderr(&recipient);
+    backup.run(&["verify", "latest", "--level", "content"]).assert_code(12);
+    backup.run(&["verify", "latest", "--level", "object"]).assert_ok();
 
-    backup.run(&["keygen", "--dir", &backup.path("other")]).ok();
-    backup.set("ETCDR_IDENTITY", &backup.path("other/identity.txt"));
-    assert_restore_and_export_fail(&backup, 12).saying(&recipient);
+    backup.run(&["keygen", "--dir", &backup.path("other")]).assert_ok();
+    backup.set_env("ETCDR_IDENTITY", &backup.path("other/identity.txt"));
+    assert_restore_and_export_fail(&backup, 12).assert_stderr(&recipient);
 
-    backup.set("ETCDR_IDENTITY", &backup.path("no-such-file"));
+    backup.set_env("ETCDR_IDENTITY", &backup.path("no-such-file"));
     let output = assert_restore_fails_on_identity(&backup);
     assert!(output.stderr.contains("no-such-file"), "{}", output.stderr);
 
     std::fs::write(backup.path("garbage"), "AGE-SECRET-KEY-1NOTREALLY\n").unwrap();
-    backup.set("ETCDR_IDENTITY", &backup.path("garbage"));
+    backup.set_env("ETCDR_IDENTITY", &backup.path("garbage"));
     assert_restore_fails_on_identity(&backup);
 }
 
 /// Asserts that a restore with an unusable decryption key file fails and writes nothing.
-fn assert_restore_fails_on_identity(backup: &Backup) -> Said {
-    let output = try_restore(backup, &["latest"], &one_member(backup), &[]);
+fn assert_restore_fails_on_identity(backup: &BackupFixture) -> CommandOutput {
+    let output = try_restore(backup, &["latest"], &one_member_layout(backup), &[]);
     assert!(matches!(output.code, 1 | 12), "{output:?}");
     assert_nothing_restored(backup);
     output
@@ -252,27 +258,27 @@ fn assert_restore_fails_on_identity(backup: &Backup) -> Said {
 
 #[test]
 fn only_signed_manifests_are_trusted_with_public_key() {
-    let mut backup = Backup::new();
-    let file = Source::of(versions::newest()).file.display().to_string();
-    backup.run(&["snapshot", "import", &file]).ok();
-    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
-    assert_restore_and_export_fail(&backup, 12).saying(wording("signature.missing"));
+    let mut backup = BackupFixture::new();
+    let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+    backup.run(&["snapshot", "import", &file]).assert_ok();
+    backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+    assert_restore_and_export_fail(&backup, 12).assert_stderr(wording("signature.missing"));
 
-    let mut backup = Backup::new();
+    let mut backup = BackupFixture::new();
     let key = backup.path("keys/signing.key");
-    backup.run(&["snapshot", "import", &file, "--signing-key", &key]).ok();
-    backup.set("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
-    let report = backup.json(&["snapshot", "show"]);
+    backup.run(&["snapshot", "import", &file, "--signing-key", &key]).assert_ok();
+    backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
+    let report = backup.run_json(&["snapshot", "show"]);
     assert_eq!(report["signature"], "verified");
-    backup.run(&["verify", "latest", "--level", "structure"]).ok();
+    backup.run(&["verify", "latest", "--level", "structure"]).assert_ok();
 
     // A single added space invalidates the manifest's signature.
     let manifest =
-        backup.objects().into_iter().find(|key| key.ends_with(".json") && key != "etcdr.json");
+        backup.object_keys().into_iter().find(|key| key.ends_with(".json") && key != "etcdr.json");
     modify_object(&backup, &manifest.unwrap(), |bytes| bytes.push(b' '));
     assert_restore_and_export_fail(&backup, 12);
 
-    backup.run(&["keygen", "--dir", &backup.path("other")]).ok();
-    backup.set("ETCDR_PUBLIC_KEY", &backup.path("other/signing.pub"));
+    backup.run(&["keygen", "--dir", &backup.path("other")]).assert_ok();
+    backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("other/signing.pub"));
     assert_restore_and_export_fail(&backup, 12);
 }

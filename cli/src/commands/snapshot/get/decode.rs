@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use etcdr_operations::get::{EncryptionConfig, Found};
+use etcdr_operations::get::{EncryptionConfig, KeyMatches};
 use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding, to_manifest};
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
 use etcdr_schemas::{ExitCode, Subcommand, message};
@@ -22,7 +22,7 @@ const RESERVED_WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "
 
 /// Prints every object that can be decoded. Returns `true` if any object had to be skipped.
 pub(super) fn print(
-    search: &Found,
+    search: &KeyMatches,
     encryption: &EncryptionConfig,
     format: OutputFormat,
 ) -> Result<bool> {
@@ -49,8 +49,8 @@ pub(super) fn print(
     out.write_all(text.as_bytes())?;
     out.flush()?;
 
-    errors.iter().for_each(|error| output::say(format!("warning: {error}")));
-    errors.first().into_iter().for_each(|error| output::say(error.next.to_string()));
+    errors.iter().for_each(|error| output::print_stderr(format!("warning: {error}")));
+    errors.first().into_iter().for_each(|error| output::print_stderr(error.next.to_string()));
     Ok(!errors.is_empty())
 }
 

@@ -1,7 +1,7 @@
 //! etcdctl's flags for DNS discovery and token authentication, which only `snapshot save` has.
 
 use etcdr_node::SrvDiscovery;
-use etcdr_operations::Work;
+use etcdr_operations::OperationKind;
 
 use crate::commands::etcdctl_compat::parse_bool;
 use crate::context;
@@ -45,9 +45,9 @@ impl AccessFlags {
                 service_suffix: self.discovery_srv_name,
                 requires_tls: self.insecure_discovery == Some(false),
             };
-            let query_id = u16::from_le_bytes(context::random()?);
+            let query_id = u16::from_le_bytes(context::random_bytes()?);
             let discovered = global.settings.discover_endpoints(&discovery, query_id).await;
-            discovered.map_err(Failure::after(Work::Save))?;
+            discovered.map_err(Failure::during(OperationKind::Save))?;
         }
         Ok(global)
     }

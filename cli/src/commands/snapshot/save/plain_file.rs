@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_operations::Work;
+use etcdr_operations::OperationKind;
 use etcdr_operations::capture::Pace;
 use etcdr_operations::export::{self, Destination, LiveRequest};
 use etcdr_schemas::report::SavedFileReport;
@@ -32,7 +32,7 @@ const REPOSITORY_FLAGS: [(&str, &str); 10] = [
 
 /// Rejects repository flags on the command line, because the user would expect them to apply.
 /// Environment variables are allowed, since they may be set for other commands.
-pub(super) fn refuse_ignored(matches: &ArgMatches) -> Result<(), CliError> {
+pub(super) fn reject_ignored_flags(matches: &ArgMatches) -> Result<(), CliError> {
     let mut matches = matches;
     while let Some((_, inner)) = matches.subcommand() {
         matches = inner;
@@ -76,10 +76,10 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
         .await
         .context("the snapshot task exited unexpectedly")?
         .map_err(Failure::other)?;
-    let saved = saved.map_err(Failure::after(Work::Save))?;
+    let saved = saved.map_err(Failure::during(OperationKind::Save))?;
 
     let notices = saved.notices();
-    output::notices(&notices, global.quiet);
+    output::print_notices(&notices, global.quiet);
     // Exit with 0 even after warnings: the file is complete, and scripts written for etcdctl treat
     // any other code as a failure.
     if to_stdout {
@@ -102,7 +102,7 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
     .with_notices(notices);
     if !global.quiet && global.output == OutputFormat::Table {
         let SavedFileReport { size, revision, sha256, .. } = &report;
-        output::say(format!("{size} bytes, revision {revision}, sha256 {sha256}"));
+        output::print_stderr(format!("{size} bytes, revision {revision}, sha256 {sha256}"));
     }
     output::print(global.output, report, |report| render_text(report, version.as_deref()))?;
     Ok(ExitCode::Done)

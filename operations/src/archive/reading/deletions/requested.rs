@@ -18,7 +18,7 @@ pub(crate) async fn lifecycle_history(
     since: DateTime<Utc>,
 ) -> Result<KeyHistoryReport, Error> {
     let spans_kinds = selector.is_whole_namespace()
-        || PREFIXES.iter().any(|prefix| selector.fits(prefix.as_bytes()));
+        || PREFIXES.iter().any(|prefix| selector.matches(prefix.as_bytes()));
     let predicate: fn(&KeyChange) -> bool = if spans_kinds {
         |change| is_lifecycle_change(change) && !is_routine(&change.key)
     } else {
@@ -58,7 +58,7 @@ pub(crate) fn start_of_last_deletion<'h>(
 /// Returns the first change of the last deletion that matches `name`.
 fn last_deletion_start<'h>(removals: &[Removal<'h>], name: &Selector) -> Option<&'h KeyChange> {
     let mut matching: Vec<_> =
-        removals.iter().filter(|removal| name.fits(removal.key().as_bytes())).copied().collect();
+        removals.iter().filter(|removal| name.matches(removal.key().as_bytes())).copied().collect();
     let last = *matching.last()?;
     let ends_before = |namespace: &Removal<'_>, removal: &Removal<'_>| {
         namespace.end.is_some_and(|end| end.revision < removal.start.revision)

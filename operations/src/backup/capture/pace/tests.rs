@@ -15,63 +15,63 @@ fn capture_config(bytes_per_second: Option<u64>, max_hold_ms: u64) -> CaptureCon
 #[tokio::test(start_paused = true)]
 async fn rate_limit_delays_the_stream_and_its_duration_is_recorded() {
     let pace = Pace::new(&capture_config(Some(1000), 60_000), None);
-    pace.opening();
-    pace.opened(5000);
+    pace.start_timer();
+    pace.set_total_bytes(5000);
 
     let work = async {
         for _ in 0..50 {
-            pace.taken(100).await;
+            pace.throttle(100).await;
         }
         Ok(())
     };
-    pace.bound(work).await.unwrap();
+    pace.with_time_limit(work).await.unwrap();
 
-    let duration = pace.held();
+    let duration = pace.stream_duration();
     assert!(
         duration >= Duration::from_millis(4700) && duration < Duration::from_millis(5100),
         "{duration:?}"
     );
 
     tokio::time::sleep(Duration::from_secs(9)).await;
-    assert_eq!(pace.held(), duration, "the stream is over");
+    assert_eq!(pace.stream_duration(), duration, "the stream is over");
     assert_eq!(pace.paused(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
     let pace = Pace::new(&capture_config(None, 2000), None);
-    pace.opening();
-    pace.opened(100);
+    pace.start_timer();
+    pace.set_total_bytes(100);
 
     let stalled_stream = async {
-        pace.taken(99).await;
+        pace.throttle(99).await;
         std::future::pending::<Result<(), Error>>().await
     };
-    let error = pace.bound(stalled_stream).await.unwrap_err();
+    let error = pace.with_time_limit(stalled_stream).await.unwrap_err();
     assert!(matches!(error, Error::HeldTooLong { taken: 99, total: 100, .. }), "{error}");
 
     let pace = Pace::new(&capture_config(None, 2000), None);
-    pace.opening();
-    pace.opened(100);
+    pace.start_timer();
+    pace.set_total_bytes(100);
 
     let slow_upload = async {
-        pace.taken(100).await;
+        pace.throttle(100).await;
         tokio::time::sleep(Duration::from_secs(60)).await;
         Ok(())
     };
-    pace.bound(slow_upload).await.unwrap();
-    assert!(pace.held() < Duration::from_secs(1));
+    pace.with_time_limit(slow_upload).await.unwrap();
+    assert!(pace.stream_duration() < Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn pause_blocks_the_stream_and_can_end_early() {
     let pace = Pace::new(&capture_config(None, 60_000), None);
-    pace.opening();
-    pace.opened(u64::MAX);
+    pace.start_timer();
+    pace.set_total_bytes(u64::MAX);
     assert!(pace.lock().pauses.observe(true, Duration::ZERO));
 
     let start = Instant::now();
-    let stream = pace.taken(1);
+    let stream = pace.throttle(1);
     let monitor = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         pace.lock().pauses.observe(false, pace.created_at.elapsed());

@@ -25,7 +25,7 @@ impl Drop for MonitorGuard {
 impl Pace {
     /// Starts monitoring a member's latency. Returns `None` if back-off is disabled in the
     /// configuration.
-    pub(crate) fn watch(
+    pub(crate) fn start_latency_monitor(
         self: &Arc<Self>,
         client: &Client,
         options: &ConnectOptions,

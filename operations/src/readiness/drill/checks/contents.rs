@@ -277,7 +277,7 @@ async fn is_auth_enabled(live: &RunningCluster<'_>) -> Result<bool, NodeError> {
     let anonymous =
         Client::connect(&ConnectOptions { user: None, password: None, ..options }).await?;
     match anonymous.current_revision().await {
-        Err(error) if error.is_about_identity() => Ok(true),
+        Err(error) if error.is_auth_error() => Ok(true),
         other => other.map(|_| false),
     }
 }

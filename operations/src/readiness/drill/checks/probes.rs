@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use etcdr_node::{Error as NodeError, Surroundings, shell};
+use etcdr_node::{Error as NodeError, SpawnOptions, shell};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
 
@@ -62,11 +62,11 @@ impl ScenarioRunner<'_> {
         environment.push(("ETCDCTL_API".into(), "3".into()));
         environment.push(("ETCDCTL_ENDPOINTS".into(), endpoints.into()));
         environment.extend(super::etcdctl_user_variable(&live.cluster));
-        let surroundings = Surroundings {
+        let surroundings = SpawnOptions {
             dir: Some(self.sandbox_dir.clone()),
             starter: self.caller.starter.clone(),
             nice: self.request.nice,
-            ..Surroundings::default()
+            ..SpawnOptions::default()
         };
 
         let exit = shell(command, &environment, &surroundings, COMMAND_TIMEOUT).await;

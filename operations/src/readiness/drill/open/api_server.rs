@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcdr_node::{OwnProgram, Surroundings, free_urls};
+use etcdr_node::{HelperProcess, SpawnOptions, free_urls};
 use etcdr_restore_engine::outfile::write_new;
 use etcdr_schemas::{Notice, NoticeKind};
 use reqwest::{Method, StatusCode};
@@ -59,7 +59,7 @@ pub struct ApiServerRequest {
 
 /// A kube-apiserver process, which is stopped on drop.
 pub(super) struct ApiServer {
-    program: OwnProgram,
+    program: HelperProcess,
     url: String,
     token: String,
     dir: PathBuf,
@@ -94,8 +94,8 @@ impl ApiServer {
         let dir = dir.to_owned();
         let starter = caller.starter.clone();
         let surroundings =
-            Surroundings { dir: Some(dir.clone()), starter, ..Surroundings::default() };
-        let program = OwnProgram::start(&request.program, &flags, &surroundings)?;
+            SpawnOptions { dir: Some(dir.clone()), starter, ..SpawnOptions::default() };
+        let program = HelperProcess::start(&request.program, &flags, &surroundings)?;
         Ok(Self { program, url, token, dir })
     }
 
@@ -155,7 +155,9 @@ impl ApiServer {
 
     /// Waits for `duration`, and fails if the API server exits in the meantime.
     pub(super) async fn expect_alive_for(&mut self, duration: Duration) -> Result<(), Error> {
-        let Ok(status) = timeout(duration, self.program.ended()).await else { return Ok(()) };
+        let Ok(status) = timeout(duration, self.program.wait_for_exit()).await else {
+            return Ok(());
+        };
         // Give the last log lines time to arrive through the pipe.
         sleep(POLL_INTERVAL).await;
         Err(self.error_with_log(&format!("exited ({})", status?)))

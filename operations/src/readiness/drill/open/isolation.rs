@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use etcdr_node::Client;
-use etcdr_restore_engine::kubernetes::{DEFINITIONS, ObjectKind, PREFIXES, has_service};
+use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKind, PREFIXES, has_service};
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::{Notice, NoticeKind};
 use serde_json::{Value, json};
@@ -188,7 +188,7 @@ impl<'a> KubernetesData<'a> {
 
     /// Disables the conversion webhooks of all CRDs, and adds their API groups to `groups`.
     async fn remove_conversion_webhooks(&mut self) -> Result<(), Error> {
-        let mut page = self.read_page(DEFINITIONS, &[]).await?;
+        let mut page = self.read_page(CRD_KEY_PREFIX, &[]).await?;
         while !page.is_empty() {
             for entry in &page {
                 let value = self.encryption.open(&entry.key, &entry.value).unwrap_or_default();
@@ -203,7 +203,7 @@ impl<'a> KubernetesData<'a> {
                     self.put_unencrypted(entry.key.to_vec(), &definition).await?;
                 }
             }
-            page = self.read_page(DEFINITIONS, &page).await?;
+            page = self.read_page(CRD_KEY_PREFIX, &page).await?;
         }
         Ok(())
     }

@@ -6,9 +6,9 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, OpenSegment, RandomImage};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::mvcc::RowKey;
-use etcdr_restore_engine::segment::{self, Decoder, Received};
+use etcdr_restore_engine::segment::{self, Decoder, ReceiveTime};
 use etcdr_restore_engine::{Error as EngineError, buckets};
-use etcdr_schemas::diagnose::uncarry;
+use etcdr_schemas::diagnose::take_wrapped_error;
 use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
 use tokio::task::spawn_blocking;
 
@@ -26,25 +26,25 @@ pub struct NextChange {
 
 /// The times at which the changes of one segment were received, in revision order.
 #[derive(Debug, Default)]
-pub(crate) struct Times(Vec<Received>);
+pub(crate) struct ReceiveTimes(Vec<ReceiveTime>);
 
-impl Times {
+impl ReceiveTimes {
     /// Appends the times stored in a segment block.
-    pub(crate) fn read(&mut self, block: &[u8]) -> Result<(), EngineError> {
+    pub(crate) fn append_block(&mut self, block: &[u8]) -> Result<(), EngineError> {
         self.0.extend(segment::times(block)?);
         Ok(())
     }
 
     /// Returns the last revision received at or before `time`, or `None` if all of the segment's
     /// changes had been received by then.
-    pub(crate) fn until(&self, time: DateTime<Utc>) -> Option<Revision> {
+    pub(crate) fn last_revision_at(&self, time: DateTime<Utc>) -> Option<Revision> {
         let millis = u64::try_from(time.timestamp_millis()).unwrap_or_default();
         let next = self.0.get(self.0.partition_point(|entry| entry.millis <= millis))?;
         Some(Revision(next.revision.0 - 1))
     }
 
     /// Returns the time at which `revision` was received.
-    pub(crate) fn at(&self, revision: Revision) -> Option<DateTime<Utc>> {
+    pub(crate) fn received_at(&self, revision: Revision) -> Option<DateTime<Utc>> {
         self.change(revision).map(|change| change.at)
     }
 
@@ -61,16 +61,16 @@ impl Times {
 pub(super) async fn read_times(
     key: String,
     segment: Arc<OpenSegment>,
-) -> Result<Times, RepositoryError> {
+) -> Result<ReceiveTimes, RepositoryError> {
     let read = move || {
-        let mut times = Times::default();
+        let mut times = ReceiveTimes::default();
         let mut block = Vec::new();
         for index in (0..segment.blocks()).rev() {
             segment.unpack(index, &mut block)?;
             if block.first() == Some(&b'R') {
                 break;
             }
-            times.read(&block).map_err(|error| to_repository_error(error, &key))?;
+            times.append_block(&block).map_err(|error| to_repository_error(error, &key))?;
         }
         Ok(times)
     };
@@ -92,7 +92,7 @@ pub(super) async fn read_last_rows(
                 rows.extend((row_key.main <= up_to).then(|| (row_key, message.to_vec())));
                 Ok(())
             };
-            let decoded = Decoder::of_one_block().block(&block, &mut collect_row);
+            let decoded = Decoder::for_single_block().block(&block, &mut collect_row);
             decoded.map_err(|error| to_repository_error(error, &key))?;
 
             if !rows.is_empty() {
@@ -152,7 +152,9 @@ fn to_repository_error(error: EngineError, key: &str) -> RepositoryError {
     let is_corrupt = error.exit_code() == ExitCode::Damaged;
     let reason = error.to_string();
     let original = match error {
-        EngineError::Source { source } | EngineError::Read { source, .. } => uncarry(source).ok(),
+        EngineError::Source { source } | EngineError::Read { source, .. } => {
+            take_wrapped_error(source).ok()
+        }
         _ => None,
     };
 

@@ -11,7 +11,7 @@ use etcdr_schemas::ClusterName;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Mutex;
 
-use super::{Content, KnownCluster, Object, Read, Unread, bodies};
+use super::{CachedRead, ClusterCache, ObjectContent, ObjectRequest, UnreadObjects, bodies};
 
 /// The maximum number of objects to read concurrently.
 const MAX_CONCURRENT_READS: usize = 16;
@@ -20,8 +20,8 @@ const MAX_CONCURRENT_READS: usize = 16;
 /// merged or deleted.
 const MAX_LISTING_REFRESHES: usize = 10;
 
-/// Fills a [`KnownCluster`] with objects from one cluster's part of a repository.
-pub(crate) struct Reader<'a> {
+/// Fills a [`ClusterCache`] with objects from one cluster's part of a repository.
+pub(crate) struct CacheLoader<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
@@ -31,7 +31,7 @@ pub(crate) struct Reader<'a> {
     last_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> CacheLoader<'a> {
     pub(crate) fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
@@ -41,9 +41,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Creates an empty cache for this reader's cluster.
-    pub(crate) fn nothing(&self, now: DateTime<Utc>) -> KnownCluster {
+    pub(crate) fn empty_cache(&self, now: DateTime<Utc>) -> ClusterCache {
         let repository_id = self.repository.id().to_owned();
-        KnownCluster::new(self.cluster.clone(), repository_id, now, !self.identities.is_empty())
+        ClusterCache::new(self.cluster.clone(), repository_id, now, !self.identities.is_empty())
     }
 
     /// Calls `decide` repeatedly, reading the objects that it requests, until it returns a result.
@@ -52,8 +52,8 @@ impl<'a> Reader<'a> {
     /// Fails if the storage backend is unreachable, or if listed objects keep disappearing.
     pub(crate) async fn decide<T>(
         &self,
-        cache: &mut KnownCluster,
-        decide: impl Fn(&KnownCluster) -> Result<T, Unread>,
+        cache: &mut ClusterCache,
+        decide: impl Fn(&ClusterCache) -> Result<T, UnreadObjects>,
     ) -> Result<T, RepositoryError> {
         let mut refreshes = 0;
         loop {
@@ -79,8 +79,8 @@ impl<'a> Reader<'a> {
     /// Reads `objects` concurrently and adds them to `cache`.
     async fn read_into_cache(
         &self,
-        cache: &mut KnownCluster,
-        objects: Vec<Object>,
+        cache: &mut ClusterCache,
+        objects: Vec<ObjectRequest>,
     ) -> Result<(), RepositoryError> {
         let listing = cache.snapshots().ok().cloned().unwrap_or_default();
         let now = cache.now;
@@ -97,19 +97,25 @@ impl<'a> Reader<'a> {
     /// of the content.
     async fn read_object(
         &self,
-        object: Object,
+        object: ObjectRequest,
         listing: &Listing,
         now: DateTime<Utc>,
-    ) -> Result<Content, RepositoryError> {
+    ) -> Result<ObjectContent, RepositoryError> {
         let repository = self.repository;
         let cluster = self.cluster;
 
         Ok(match object {
-            Object::Snapshots => Content::Snapshots(Arc::new(repository.list(cluster).await?)),
-            Object::Histories => Content::Histories(repository.histories(cluster).await?),
-            Object::Ledger => Content::Ledger(repository.ledger(cluster).await?),
-            Object::Segments(id) => Content::Segments(id, repository.segments(cluster, id).await?),
-            Object::Record(id) => {
+            ObjectRequest::Snapshots => {
+                ObjectContent::Snapshots(Arc::new(repository.list(cluster).await?))
+            }
+            ObjectRequest::Histories => {
+                ObjectContent::Histories(repository.histories(cluster).await?)
+            }
+            ObjectRequest::Ledger => ObjectContent::Ledger(repository.ledger(cluster).await?),
+            ObjectRequest::Segments(id) => {
+                ObjectContent::Segments(id, repository.segments(cluster, id).await?)
+            }
+            ObjectRequest::Record(id) => {
                 let record = match repository.history(cluster, id).await {
                     // A missing record is not fatal, because the segments contain the same
                     // information.
@@ -118,39 +124,37 @@ impl<'a> Reader<'a> {
                     }
                     record => propagate_storage_error(record)?,
                 };
-                Content::Record(id, record)
+                ObjectContent::Record(id, record)
             }
-            Object::Manifest(id) => {
+            ObjectRequest::Manifest(id) => {
                 let manifest = repository.manifest(cluster, &id).await;
-                Content::Manifest(id, Box::new(propagate_storage_error(manifest)?))
+                ObjectContent::Manifest(id, Box::new(propagate_storage_error(manifest)?))
             }
-            Object::Named(name) => {
+            ObjectRequest::Named(name) => {
                 let resolved = repository.resolve_in(cluster, listing, &name, now).await;
-                Content::Named(
-                    name.to_string(),
-                    propagate_storage_error(resolved)?.map(|resolved| resolved.id),
-                )
+                let id = propagate_storage_error(resolved)?.map(|resolved| resolved.id);
+                ObjectContent::Named(name.to_string(), id)
             }
-            Object::Head(segment) => {
-                let head = repository.segment_head(&segment).await;
-                Content::Head(segment.key().to_owned(), Box::new(propagate_storage_error(head)?))
+            ObjectRequest::Head(segment) => {
+                let head = propagate_storage_error(repository.segment_head(&segment).await)?;
+                ObjectContent::Head(segment.key().to_owned(), Box::new(head))
             }
-            Object::Times(segment) => {
+            ObjectRequest::Times(segment) => {
                 let key = segment.key().to_owned();
                 let read = async {
                     bodies::read_times(key.clone(), self.open_segment(&segment).await?).await
                 };
-                Content::Times(key.clone(), propagate_storage_error(read.await)?)
+                ObjectContent::Times(key.clone(), propagate_storage_error(read.await)?)
             }
-            Object::LastRows(segment, up_to) => {
+            ObjectRequest::LastRows(segment, up_to) => {
                 let key = segment.key().to_owned();
                 let read = async {
                     bodies::read_last_rows(key.clone(), self.open_segment(&segment).await?, up_to)
                         .await
                 };
-                Content::LastRows((key.clone(), up_to), propagate_storage_error(read.await)?)
+                ObjectContent::LastRows((key.clone(), up_to), propagate_storage_error(read.await)?)
             }
-            Object::SharedRows { snapshot, image, compacted, rows } => {
+            ObjectRequest::SharedRows { snapshot, image, compacted, rows } => {
                 let row_keys = rows.iter().map(|(row_key, _)| *row_key).collect();
                 let read = async {
                     let image_reader =
@@ -158,7 +162,8 @@ impl<'a> Reader<'a> {
                     bodies::check_shared_rows(image.key.clone(), image_reader, rows, compacted)
                         .await
                 };
-                Content::SharedRows((snapshot, row_keys), propagate_storage_error(read.await)?)
+                let shared_rows = propagate_storage_error(read.await)?;
+                ObjectContent::SharedRows((snapshot, row_keys), shared_rows)
             }
         })
     }
@@ -184,7 +189,7 @@ impl<'a> Reader<'a> {
 /// other error describes the object, and is returned as a cacheable inner error.
 fn propagate_storage_error<T>(
     result: Result<T, RepositoryError>,
-) -> Result<Read<T>, RepositoryError> {
+) -> Result<CachedRead<T>, RepositoryError> {
     match result {
         Err(error) if error.store_fault().is_some() => Err(error),
         result => Ok(result.map_err(Arc::new)),

@@ -15,7 +15,7 @@ use etcdr_schemas::{
 
 use super::Memory;
 use crate::setup::state::{SeenChanges, StateFolder};
-use crate::setup::trust::known::{KnownCluster, Reader, Unread};
+use crate::setup::trust::known::{CacheLoader, ClusterCache, UnreadObjects};
 
 /// A range of archived changes that is missing although retention has not deleted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,9 +130,9 @@ pub(crate) struct SeenArchive {
 
 /// The result of comparing the change archive with the local state.
 #[derive(Debug)]
-pub(crate) struct Compared {
+pub(crate) struct ArchiveComparison {
     /// The changes that are missing.
-    pub(crate) gone: Vec<MissingChanges>,
+    pub(crate) missing: Vec<MissingChanges>,
     /// The entries to store in the local state.
     updated_entries: Vec<SeenChanges>,
 }
@@ -150,18 +150,19 @@ impl Memory {
         now: DateTime<Utc>,
     ) -> Result<Vec<MissingChanges>, Error> {
         let no_identities = Identities::none();
-        let seen = self.archive(now);
-        let reader = Reader::new(repository, cluster, &no_identities);
+        let seen = self.read_seen_archive(now);
+        let reader = CacheLoader::new(repository, cluster, &no_identities);
 
-        let mut cache = reader.nothing(now);
-        let comparison = reader.decide(&mut cache, |cache| compare(cache, &seen)).await?;
-        self.remember(&seen, &comparison);
-        Ok(comparison.gone)
+        let mut cache = reader.empty_cache(now);
+        let comparison =
+            reader.decide(&mut cache, |cache| compare_with_local_state(cache, &seen)).await?;
+        self.record_comparison(&seen, &comparison);
+        Ok(comparison.missing)
     }
 
     /// Reads the archived changes that this host has seen. Logs a failure and returns an empty
     /// record.
-    pub(crate) fn archive(&self, now: DateTime<Utc>) -> SeenArchive {
+    pub(crate) fn read_seen_archive(&self, now: DateTime<Utc>) -> SeenArchive {
         let retention = TimeDelta::from_std(self.archive_retention.0).unwrap_or(TimeDelta::MAX);
         let retained_since = now.checked_sub_signed(retention).unwrap_or(DateTime::<Utc>::MIN_UTC);
 
@@ -175,7 +176,7 @@ impl Memory {
 
     /// Writes the updated entries of `comparison` to the local state if they differ from
     /// `previous`.
-    pub(crate) fn remember(&self, previous: &SeenArchive, comparison: &Compared) {
+    pub(crate) fn record_comparison(&self, previous: &SeenArchive, comparison: &ArchiveComparison) {
         let Some(folder) = &self.folder else { return };
         if comparison.updated_entries != previous.entries
             && let Err(error) = folder.write_changes(comparison.updated_entries.clone())
@@ -187,10 +188,10 @@ impl Memory {
     /// Records changes that this host has uploaded, unless later changes of the same timeline are
     /// already recorded.
     pub(crate) fn note_changes(&self, stored: SeenChanges) {
-        let previous = self.archive(stored.at);
+        let previous = self.read_seen_archive(stored.at);
         let is_same_timeline = |entry: &&mut SeenChanges| {
             (&entry.repository_id, &entry.cluster) == (&stored.repository_id, &stored.cluster)
-                && entry.line() == stored.line()
+                && entry.timeline_key() == stored.timeline_key()
         };
 
         let mut entries = previous.entries.clone();
@@ -199,7 +200,10 @@ impl Memory {
             Some(existing) => *existing = SeenChanges { accepted: existing.accepted, ..stored },
             None => entries.push(stored),
         }
-        self.remember(&previous, &Compared { gone: Vec::new(), updated_entries: entries });
+        self.record_comparison(
+            &previous,
+            &ArchiveComparison { missing: Vec::new(), updated_entries: entries },
+        );
     }
 
     /// Accepts the loss of the archived changes after the snapshot `base`. Returns `false` if none
@@ -223,7 +227,10 @@ impl Memory {
 }
 
 /// Compares a cluster's change archive with the changes that this host has seen.
-pub(crate) fn compare(cache: &KnownCluster, archive: &SeenArchive) -> Result<Compared, Unread> {
+pub(crate) fn compare_with_local_state(
+    cache: &ClusterCache,
+    archive: &SeenArchive,
+) -> Result<ArchiveComparison, UnreadObjects> {
     let is_same_cluster = |entry: &SeenChanges| {
         (entry.repository_id.as_str(), &entry.cluster)
             == (cache.repository_id.as_str(), &cache.name)
@@ -243,9 +250,10 @@ pub(crate) fn compare(cache: &KnownCluster, archive: &SeenArchive) -> Result<Com
     }
     let has_gap = |id| missing.iter().any(|changes| (changes.history, changes.base) == id);
 
-    let latest_heads = Unread::all(timelines.iter().map(|timeline| timeline.latest_head(cache)))?;
+    let latest_heads =
+        UnreadObjects::collect_all(timelines.iter().map(|timeline| timeline.latest_head(cache)))?;
     for (timeline, latest_head) in timelines.iter().zip(latest_heads) {
-        let recorded = seen.iter().find(|entry| entry.line() == timeline.id());
+        let recorded = seen.iter().find(|entry| entry.timeline_key() == timeline.id());
         let current = latest_head.map(|head| SeenChanges {
             repository_id: cache.repository_id.clone(),
             cluster: cache.name.clone(),
@@ -266,26 +274,27 @@ pub(crate) fn compare(cache: &KnownCluster, archive: &SeenArchive) -> Result<Com
         });
     }
 
-    let exists =
-        |entry: &SeenChanges| timelines.iter().any(|timeline| timeline.id() == entry.line());
+    let exists = |entry: &SeenChanges| {
+        timelines.iter().any(|timeline| timeline.id() == entry.timeline_key())
+    };
     let should_keep =
-        |entry: &SeenChanges| !exists(entry) && (entry.accepted || has_gap(entry.line()));
+        |entry: &SeenChanges| !exists(entry) && (entry.accepted || has_gap(entry.timeline_key()));
     updated_entries.extend(seen.into_iter().filter(should_keep));
     updated_entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.history)));
-    Ok(Compared { gone: missing, updated_entries })
+    Ok(ArchiveComparison { missing, updated_entries })
 }
 
 /// Returns the changes that must exist: the first change of each timeline, and the last one that
 /// this host has seen.
 fn expected_changes(
-    cache: &KnownCluster,
+    cache: &ClusterCache,
     timelines: &[Timeline<'_>],
     seen: &[SeenChanges],
-) -> Result<Vec<ExpectedChange>, Unread> {
+) -> Result<Vec<ExpectedChange>, UnreadObjects> {
     let mut changes = Vec::new();
     for timeline in timelines {
         let base = timeline.base.revision();
-        let recorded = seen.iter().find(|entry| entry.line() == timeline.id());
+        let recorded = seen.iter().find(|entry| entry.timeline_key() == timeline.id());
         let is_accepted = recorded.is_some_and(|entry| entry.accepted);
 
         let first = (!timeline.segments.is_empty() && !is_accepted)
@@ -300,14 +309,15 @@ fn expected_changes(
         let ranges = timeline.ranges_around(cache, change.revision)?;
         Ok(ExpectedChange { timeline: timeline.id(), change, ranges })
     });
-    let mut expected = Unread::all(with_ranges)?;
+    let mut expected = UnreadObjects::collect_all(with_ranges)?;
 
     // Add the last seen change of each timeline that no longer exists.
-    let exists =
-        |entry: &&SeenChanges| timelines.iter().any(|timeline| timeline.id() == entry.line());
+    let exists = |entry: &&SeenChanges| {
+        timelines.iter().any(|timeline| timeline.id() == entry.timeline_key())
+    };
     let deleted = seen.iter().filter(|entry| !exists(entry) && entry.last > entry.base.revision());
     expected.extend(deleted.map(|entry| ExpectedChange {
-        timeline: entry.line(),
+        timeline: entry.timeline_key(),
         change: ArchivedChange {
             base: entry.base.revision(),
             revision: entry.last,
@@ -349,9 +359,9 @@ fn collect_missing(
 /// Returns the existing timelines that this host has seen, and the latest timeline of each etcd
 /// cluster.
 fn timelines_to_check<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     seen: &[SeenChanges],
-) -> Result<Vec<Timeline<'a>>, Unread> {
+) -> Result<Vec<Timeline<'a>>, UnreadObjects> {
     let listed_ids = cache.histories()?;
     let mut selected_ids: BTreeSet<_> = seen.iter().map(|entry| entry.history).collect();
     selected_ids.retain(|history| listed_ids.contains(history));
@@ -383,15 +393,18 @@ fn timelines_to_check<'a>(
         let base = segment_base.or(record_base).or(seen_base);
         Ok(base.map(|base| Timeline { history, base, segments }))
     };
-    Ok(Unread::all(selected_ids.into_iter().map(load_timeline))?.into_iter().flatten().collect())
+    Ok(UnreadObjects::collect_all(selected_ids.into_iter().map(load_timeline))?
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 /// Returns the header of a segment, or `None` if the header is corrupt or lacks a required
 /// signature.
 fn usable_head<'a>(
-    cache: &'a KnownCluster,
+    cache: &'a ClusterCache,
     segment: &ListedSegment,
-) -> Result<Option<&'a SegmentHead>, Unread> {
+) -> Result<Option<&'a SegmentHead>, UnreadObjects> {
     Ok(cache.head(segment)?.as_ref().ok())
 }
 
@@ -406,9 +419,9 @@ impl Timeline<'_> {
     /// rather than as missing.
     fn ranges_around(
         &self,
-        cache: &KnownCluster,
+        cache: &ClusterCache,
         revision: Revision,
-    ) -> Result<Vec<RevisionRange>, Unread> {
+    ) -> Result<Vec<RevisionRange>, UnreadObjects> {
         let mut ranges = Vec::new();
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
             let segments = || self.segments.iter().filter(|segment| segment.kind == kind);
@@ -424,11 +437,15 @@ impl Timeline<'_> {
     }
 
     /// Returns the header of the segment that ends at the highest revision.
-    fn latest_head<'a>(&self, cache: &'a KnownCluster) -> Result<Option<&'a SegmentHead>, Unread> {
+    fn latest_head<'a>(
+        &self,
+        cache: &'a ClusterCache,
+    ) -> Result<Option<&'a SegmentHead>, UnreadObjects> {
         let last_of_kind = |kind| self.segments.iter().rfind(|segment| segment.kind == kind);
         let last_segments =
             [SegmentKind::Pack, SegmentKind::Live].into_iter().filter_map(last_of_kind);
-        let heads = Unread::all(last_segments.map(|segment| usable_head(cache, segment)))?;
+        let heads =
+            UnreadObjects::collect_all(last_segments.map(|segment| usable_head(cache, segment)))?;
 
         Ok(heads
             .into_iter()
