@@ -13,6 +13,14 @@ use crate::status::{AgentStatus, Limits};
 pub use crate::DesiredState as Wanted;
 pub use crate::event::StreamSeen as ArchiveSeen;
 
+/// Renamed to [`crate::event::ObservedMember`].
+#[deprecated(note = "renamed to `ObservedMember`")]
+pub type MemberSeen = crate::event::ObservedMember;
+
+/// Renamed to [`crate::maintenance::RoundConditions`].
+#[deprecated(note = "renamed to `RoundConditions`")]
+pub type Situation = crate::maintenance::RoundConditions;
+
 /// Renamed to [`crate::run::AgentOptions`].
 #[deprecated(note = "renamed to `AgentOptions`")]
 pub type Start = crate::run::AgentOptions;

@@ -431,7 +431,7 @@ pub use ArchiveUpdate as StreamSeen;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
+pub use crate::deprecated::{MemberSeen, 
     ArchiveSeen, Captured, CatalogSeen, ChangesSeen, CopiesSeen, PruneSeen, ScheduleSeen,
     SnapshotSeen,
 };

@@ -75,6 +75,10 @@ pub use crate::recover::RecoveryPhase as Done;
 pub use crate::trust::recipients::PinState as Kept;
 pub use crate::{archive as stream, replicas as elsewhere};
 
+/// Renamed to [`crate::copy::TransferThrottle`].
+#[deprecated(note = "renamed to `TransferThrottle`")]
+pub type Turn = crate::copy::TransferThrottle;
+
 /// Renamed to [`crate::archive::coverage::RevisionSpan`].
 #[deprecated(note = "renamed to `RevisionSpan`")]
 pub type HeldRevisions = RevisionSpan;

@@ -529,6 +529,9 @@ pub enum Error {
     /// A recovery cannot proceed.
     #[error(transparent)]
     Recover(#[from] RecoverError),
+    /// A step of a recovery failed while the control plane was stopped.
+    #[error(transparent)]
+    AfterStop(Box<Error>),
     /// Another recovery holds the lock.
     #[error("another `etcdr recover` is running on this host")]
     RecoveryRuns,

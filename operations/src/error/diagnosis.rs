@@ -413,6 +413,7 @@ impl Diagnose for Error {
                  recovery plan was forged: delete its `plan.json` file from the repository.",
             ),
             Self::Recover(error) => error.diagnosis(),
+            Self::AfterStop(error) => error.diagnosis().with_safe(recover::NOTHING_DELETED),
             Self::RecoveryRuns => {
                 permanent(Claimed, NOTHING_STOPPED, "Wait for the other recovery to finish.")
             }

@@ -34,7 +34,7 @@ use crate::archive::{copy_hold, is_archive_hold};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Attendants;
+pub use crate::deprecated::{Attendants, Turn};
 
 /// The parameters of a copy between two repositories.
 pub struct CopyRequest<'a> {

@@ -63,6 +63,7 @@ pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
 pub use diagnosis::Situation;
+pub(crate) use error::NOTHING_DELETED;
 pub use error::RecoverError;
 pub use files::SavedFiles;
 pub use health::MIN_FREE_BYTES;

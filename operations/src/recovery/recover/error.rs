@@ -10,8 +10,8 @@ use crate::Error;
 const UNCHANGED: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT: &str = "This host's data was not replaced.";
 const FIX_AND_REPEAT: &str = "Fix the cause, then run the command again.";
-const NOTHING_DELETED: &str = "Nothing was deleted. Any data that was replaced has been moved \
-                               aside and is kept next to the new data.";
+pub(crate) const NOTHING_DELETED: &str = "Nothing was deleted. Any data that was replaced has \
+    been moved aside and is kept next to the new data.";
 
 /// The reason why a recovery cannot proceed.
 #[derive(Debug, thiserror::Error)]
@@ -85,9 +85,6 @@ pub enum RecoverError {
     /// The result of the recovery could not be checked.
     #[error("cannot confirm that the recovery succeeded: {0}")]
     Unconfirmed(String),
-    /// A step failed while the control plane was stopped.
-    #[error(transparent)]
-    AfterStop(Box<Error>),
     /// The database is still too large after compaction and defragmentation.
     #[error(
         "cannot reclaim enough space: the database still takes up {size} of its {quota} \
@@ -161,7 +158,6 @@ impl Diagnose for RecoverError {
                  uses the same ports. Then run the command again."
                     .into(),
             ),
-            Self::AfterStop(error) => return error.diagnosis().with_safe(NOTHING_DELETED),
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED, FIX_AND_REPEAT.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
@@ -189,7 +185,7 @@ pub(super) fn after_stop(error: Error) -> Error {
         | Error::Worker(_)
         | Error::Local { .. }
         | Error::Damaged { .. }
-        | Error::DamagedSegment { .. } => RecoverError::AfterStop(Box::new(error)).into(),
+        | Error::DamagedSegment { .. } => Error::AfterStop(Box::new(error)),
         _ => error,
     }
 }
