@@ -11,7 +11,7 @@ use crate::status::{AgentStatus, Limits};
 // Modules, enums and tuple structs keep all their uses only through a re-export, which Rust cannot
 // mark as deprecated.
 pub use crate::DesiredState as Wanted;
-pub use crate::event::StreamSeen as ArchiveSeen;
+pub use crate::event::{ArchiveUpdate as ArchiveSeen, ArchiveUpdate as StreamSeen};
 
 /// Renamed to [`crate::event::ObservedMember`].
 #[deprecated(note = "renamed to `ObservedMember`")]

@@ -427,13 +427,10 @@ pub enum ArchiveUpdate {
 }
 
 #[doc(hidden)]
-pub use ArchiveUpdate as StreamSeen;
-
-#[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{MemberSeen, 
-    ArchiveSeen, Captured, CatalogSeen, ChangesSeen, CopiesSeen, PruneSeen, ScheduleSeen,
-    SnapshotSeen,
+pub use crate::deprecated::{
+    ArchiveSeen, Captured, CatalogSeen, ChangesSeen, CopiesSeen, MemberSeen, PruneSeen,
+    ScheduleSeen, SnapshotSeen, StreamSeen,
 };
 
 // Members.

@@ -15,6 +15,7 @@ use crate::{
 // mark as deprecated.
 pub use crate::DataDirHolder as Holder;
 pub use crate::WatchEvent as Watched;
+pub use crate::client_cert_verifier as trust_of_clients;
 
 /// Renamed to [`crate::SpawnOptions`].
 #[deprecated(note = "renamed to `SpawnOptions`")]

@@ -96,8 +96,7 @@ pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
 pub use tls::{client_config, private_key};
-pub use trust::certificate_expires;
-pub use trust::client_cert_verifier as trust_of_clients;
+pub use trust::{certificate_expires, client_cert_verifier};
 pub use watch::{Change, Watch, WatchEvent};
 pub use writer::GuardedChange;
 pub use writer::Maintenance;
@@ -107,5 +106,5 @@ pub use writer::Writer;
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
 pub use crate::deprecated::{
-    Holder, LastingMember, LastingStart, OwnProgram, Surroundings, Watched,
+    Holder, LastingMember, LastingStart, OwnProgram, Surroundings, Watched, trust_of_clients,
 };

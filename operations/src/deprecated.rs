@@ -72,6 +72,8 @@ pub use crate::capture::AlwaysCommit as Always;
 pub use crate::capture::quorum::ReadOutcome as Read;
 pub use crate::member::StartMode as Formation;
 pub use crate::recover::RecoveryPhase as Done;
+pub use crate::replicas::Replica as Elsewhere;
+pub use crate::trust::memory as newest;
 pub use crate::trust::recipients::PinState as Kept;
 pub use crate::{archive as stream, replicas as elsewhere};
 

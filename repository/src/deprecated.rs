@@ -20,6 +20,7 @@ use crate::{
 // mark as deprecated.
 pub use crate::SnapshotTime as Taken;
 pub use crate::VerificationStatus as Proof;
+pub use crate::unpack as archive;
 
 /// Renamed to [`crate::layout::parse_staging_id`].
 #[deprecated(note = "renamed to `parse_staging_id`")]

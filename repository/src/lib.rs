@@ -164,9 +164,9 @@ pub use store::retry::RetryPolicy;
 pub use store::retry::{StoreWait, StoreWatch};
 pub use sweep::{SweepOptions, SweepSummary};
 pub use transfer::{SourceSnapshot, TransferError, TransferThrottle};
-#[doc(hidden)]
-pub use unpack as archive;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Original, Patience, Proof, Recent, Shown, Swept, Taken, Turn};
+pub use crate::deprecated::{
+    Original, Patience, Proof, Recent, Shown, Swept, Taken, Turn, archive,
+};

@@ -368,7 +368,8 @@ impl LoadedCertificates {
 /// Builds a TLS configuration that accepts only clients with a certificate signed by the CA.
 fn server_config([ca_cert, cert, key]: &[Vec<u8>; 3]) -> Result<Arc<ServerConfig>, TlsFilesError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let client_verifier = etcdr_node::trust_of_clients(parse_certificates(ca_cert)?, &provider)?;
+    let client_verifier =
+        etcdr_node::client_cert_verifier(parse_certificates(ca_cert)?, &provider)?;
     let key = etcdr_node::private_key(key)?;
 
     let mut config = ServerConfig::builder_with_provider(provider)

@@ -13,6 +13,7 @@ use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message}
 
 use super::Error;
 use crate::archive::MomentName;
+use crate::recovery::recover;
 use crate::snapshots::verify::use_another;
 use crate::support::stop;
 

@@ -27,12 +27,10 @@ pub mod memory;
 pub mod recipients;
 
 pub use endorsement::{check_before_signing, record_former_id};
-#[doc(hidden)]
-pub use memory as newest;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Chosen, Weighed, look, weigh};
+pub use crate::deprecated::{Chosen, Weighed, look, newest, weigh};
 
 /// The recipients chosen for new snapshots, with any notices about the choice.
 #[derive(Debug, Clone)]

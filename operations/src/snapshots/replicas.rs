@@ -24,11 +24,8 @@ pub struct Replica {
 }
 
 #[doc(hidden)]
-pub use Replica as Elsewhere;
-
-#[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{holding, look_in_replicas as look};
+pub use crate::deprecated::{Elsewhere, holding, look_in_replicas as look};
 
 /// Returns the secondary repositories that contain the recovery point `name`. Repositories that do
 /// not respond in time are omitted.
