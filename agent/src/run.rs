@@ -301,7 +301,7 @@ fn report_request_panic(shared: &SharedState, result: Result<(), tokio::task::Jo
 type TaskFn = fn(Arc<SharedState>, channel::Receiver<bool>) -> BoxFuture<'static, ()>;
 
 /// Starts each task that the configuration requires and that is not running yet. A task that is no
-/// longer required exits by itself.
+/// longer required exits on its own.
 fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::Receiver<bool>) {
     tasks.reap(|task, error| {
         shared.emit(&Event::TaskFailed { task: task.to_owned(), error });

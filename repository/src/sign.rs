@@ -4,7 +4,7 @@
 //! bytes, and therefore the checksums of the snapshot data. If a public key is configured, a
 //! manifest is verified before any of its fields is used.
 //!
-//! The signature also covers a trusted comment that identifies the signed object ([`Subject`]). One
+//! The signature also covers a trusted comment that identifies the signed object (`Subject`). One
 //! key signs many kinds of objects, some with contents from the storage backend. Without the
 //! comment, an attacker with write access could present one object's signature as another's.
 

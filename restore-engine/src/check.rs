@@ -1,8 +1,8 @@
 //! Verifies and inspects snapshot data and data directories, with one module per verification
 //! level.
 //!
-//! A defect in the data is reported as a [`Finding`](etcdr_schemas::report::Finding). An error
-//! means that the check could not be performed.
+//! A defect in the data is reported as a [`Finding`]. An error means that the check could not be
+//! performed.
 
 use etcdr_schemas::report::Finding;
 

@@ -74,8 +74,8 @@ impl<'a, R: ReadAt> View<'a, R> {
     /// the scan needs one bit of memory per record.
     ///
     /// # Errors
-    /// Returns [`Error::NotCovered`] if `at` is compacted or in the future. See also
-    /// [`Self::rows`].
+    /// Returns [`Error::NotCovered`](crate::Error::NotCovered) if `at` is compacted or in the
+    /// future. See also [`Self::rows`].
     pub fn state(&self, at: Option<Revision>, visit: &mut VisitRow<'_>) -> Result<()> {
         let range = CoveredRange::new(self.db, at)?;
         let marks = MarkLimits { newest_as_of: range.revision.0, mark_up_to: range.revision.0 };

@@ -51,7 +51,7 @@ impl MaintenanceTask {
         }
     }
 
-    /// Returns `true` if the task cleans up by itself when the agent stops, and so must not be
+    /// Returns `true` if the task does its own cleanup when the agent stops, and so must not be
     /// dropped.
     const fn handles_shutdown(self) -> bool {
         matches!(self, Self::Defragment | Self::Drill)

@@ -15,11 +15,11 @@
 //! The modules, in reading order:
 //!
 //! - [`request`] defines the options. `sandbox` and `estimate` prepare and check the host.
-//! - `scenario` runs one scenario, with its state in `rehearsal`. Its three steps are `restored`,
+//! - `scenario` runs one scenario, with its state in `runner`. Its three steps are `restoration`,
 //!   `boot` and `checks`, and `outcome` computes the verdict.
-//! - `moment` restores a point in time, and `file` restores an external snapshot.
+//! - `point_in_time` restores a point in time, and `external` restores an external snapshot.
 //! - `member_loss` and `disasters` contain the other scenarios.
-//! - [`defects`] and `plant` inject defects to show that the checks can fail.
+//! - [`defects`] and `injection` inject defects to show that the checks can fail.
 //! - [`open`] uses the sandbox to serve a recovery point, without running any checks.
 
 mod abort;

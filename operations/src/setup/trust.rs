@@ -3,7 +3,7 @@
 //! An attacker with write access to the storage backend can modify `etcdr.json` or delete the
 //! latest snapshots. This module detects both.
 //!
-//! [`recipients`] chooses the recipients for new snapshots. An unexpected change does not stop a
+//! [`recipients()`] chooses the recipients for new snapshots. An unexpected change does not stop a
 //! snapshot: the recorded recipients are used, and a warning is returned. [`memory`] records the
 //! latest snapshot of each etcd cluster. `known` caches the objects read from a repository, so that
 //! decisions here and in [`crate::archive`] can be pure functions.
@@ -89,10 +89,10 @@ pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error
     }
 }
 
-/// Chooses the recipients like [`recipients`], but does not update the local state.
+/// Chooses the recipients like [`recipients()`], but does not update the local state.
 ///
 /// # Errors
-/// Returns the same errors as [`recipients`].
+/// Returns the same errors as [`recipients()`].
 pub async fn preview_recipients(
     settings: &Settings,
     repository: &Repository,
@@ -123,7 +123,7 @@ pub struct RecipientAssessment {
 /// anything.
 ///
 /// # Errors
-/// Returns the same errors as [`recipients`].
+/// Returns the same errors as [`recipients()`].
 pub async fn assess_recipients(
     settings: &Settings,
     repository: &Repository,
@@ -218,7 +218,7 @@ impl TrustedRecipients {
     /// signature.
     ///
     /// # Errors
-    /// Returns the same errors as [`recipients`], except that an untrusted list is reported in the
+    /// Returns the same errors as [`recipients()`], except that an untrusted list is reported in the
     /// `distrust` field.
     pub async fn load(
         settings: &Settings,

@@ -1,5 +1,5 @@
 //! Writes a plain snapshot file in the format of `etcdctl snapshot save`, either from a backup or,
-//! with [`live`], from a running cluster.
+//! with [`live()`], from a running cluster.
 
 use std::io::{self, Write};
 use std::path::PathBuf;

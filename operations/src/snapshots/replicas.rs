@@ -87,7 +87,8 @@ pub struct NewestCopy {
     pub first_answers: bool,
 }
 
-/// Asks all repositories what `now` is. `None`: that of the first one counts, or its error.
+/// Resolves `name` across all repositories, and returns the secondary repository that was selected.
+/// Returns `None` if the primary repository's result or error applies.
 #[deprecated(note = "use `resolve::Resolver::select`")]
 pub async fn newest(
     settings: &Settings,

@@ -1,7 +1,7 @@
 //! Reports the contents of a database, a snapshot or a data directory, even if it is partly
 //! corrupt.
 //!
-//! The structural check reads every page of every tree once, in file order, and [`Census`] collects
+//! The structural check reads every page of every tree once, in file order, and `Census` collects
 //! statistics from those pages. A large file is therefore read only once, and a corrupt file gets
 //! the same findings that `verify` reports. The memory needed is a few bits per page, a bounded
 //! table of keys and a bounded table of prefixes. If the key table overflows, the number of live
@@ -122,7 +122,7 @@ fn finalize_report(report: &mut InspectReport) {
 /// Inspects a database from any source that supports random access.
 ///
 /// # Errors
-/// See [`file`].
+/// See [`file()`].
 pub fn database<R: ReadAt>(
     subject: String,
     form: Form,

@@ -412,8 +412,7 @@ impl TreeId {
 
 /// An observer that receives each bucket of the structural check, followed by its branch pages.
 ///
-/// Leaf pages are passed to a [`LeafVisitor`](crate::format::bolt::page_reader::LeafVisitor)
-/// instead.
+/// Leaf pages are passed to a [`LeafVisitor`] instead.
 pub(crate) trait PageObserver {
     /// Receives a page of the root bucket that spans `page_count` physical pages.
     fn observe_root_page(&mut self, page_count: u64);
@@ -452,7 +451,7 @@ pub struct Structure {
 /// records are readable.
 ///
 /// # Errors
-/// Returns [`Error::Read`] if the database cannot be read.
+/// Returns [`Error::Read`](crate::Error::Read) if the database cannot be read.
 pub fn structure<R: ReadAt>(image: R, progress: &dyn Progress) -> Result<Structure> {
     structure_with(image, 1, progress)
 }

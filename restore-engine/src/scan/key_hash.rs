@@ -179,7 +179,7 @@ impl<A: RowAnalyzer> KeyHasher<A> {
     }
 
     /// Returns `true` if the record at `index` is the newest record of a live key. The result is
-    /// only valid for records up to the revision [`Marks::mark_up_to`](super::keys::Marks::marked).
+    /// only valid for records up to [`super::keys::MarkLimits::mark_up_to`].
     pub(crate) fn is_newest(&self, index: u32) -> bool {
         self.keys.is_newest(index)
     }

@@ -192,7 +192,7 @@ pub(crate) fn compare_hashes(
     verdict.for_source(source)
 }
 
-/// Describes a member whose hash differs from that of the saved majority.
+/// Describes a member whose hash differs from the saved majority's hash.
 fn describe_dissent(revision: Revision, dissent: &Dissent) -> String {
     format!(
         "HashKV mismatch at revision {revision}: member {} reports {} and disagrees with the \

@@ -31,7 +31,7 @@ pub struct RoundConditions {
     pub force: bool,
 }
 
-/// The reason why no member may be defragmented at the moment.
+/// The reason why no member may currently be defragmented.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
     /// Another agent is responsible for defragmentation.

@@ -104,7 +104,7 @@ pub(super) async fn read_last_rows(
     run_blocking(read).await
 }
 
-/// Checks whether snapshot data contains `rows`, for [`super::KnownCluster::shares_rows`]. Corrupt
+/// Checks whether snapshot data contains `rows`, for [`super::ClusterCache::shares_rows`]. Corrupt
 /// snapshot data is reported later, when a point in time is rebuilt from it.
 pub(super) async fn check_shared_rows(
     key: String,
