@@ -14,7 +14,7 @@ use crate::overrides::Overrides;
 use crate::short_ids::ShortIds;
 use crate::{context, output};
 
-/// What can be asked about keys.
+/// The subcommands of `etcdr key`.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     /// List the recipients that snapshots are encrypted to, for all clusters

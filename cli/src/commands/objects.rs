@@ -15,7 +15,7 @@ use crate::options::Global;
 use crate::resolve::{self, Lookup, MomentFlags};
 use crate::{name_cache, output, scratch};
 
-/// Keys of etcd, or objects of Kubernetes.
+/// The arguments that select etcd keys or Kubernetes objects.
 #[derive(Debug, Clone, clap::Args)]
 #[group(skip)]
 pub(super) struct ObjectFlags {

@@ -55,7 +55,7 @@ pub(in crate::commands) struct Args {
     signing_key: Option<PathBuf>,
 }
 
-/// Which snapshots are kept.
+/// The flags that define the retention policy.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Retention rules")]
 pub(in crate::commands) struct RetentionFlags {

@@ -17,7 +17,7 @@ use crate::options::Global;
 use crate::overrides::Overrides;
 use crate::{context, output};
 
-/// What can be done with the repository itself.
+/// The subcommands of `etcdr repository`.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     /// Show etcdr.json and this host's local state for the repository

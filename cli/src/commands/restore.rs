@@ -106,8 +106,8 @@ pub(super) struct Args {
     #[command(flatten)]
     replay: ReplayFlags,
 
-    /// Whether the command stands in for etcdutl's: a restore that has succeeded ends with 0, also
-    /// when it is run again.
+    /// Whether the command emulates `etcdutl snapshot restore`. If so, a successful restore exits
+    /// with code 0, even if it has warnings or was already carried out.
     #[arg(skip)]
     like_etcdutl: bool,
 }

@@ -57,7 +57,7 @@ pub(super) struct Args {
     clusters: clusters::ClustersFlags,
 }
 
-/// Certificates for an agent on TCP.
+/// The TLS files for connecting to an agent over TCP.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Agent connection")]
 pub(in crate::commands) struct AgentFiles {

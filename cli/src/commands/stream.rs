@@ -18,7 +18,7 @@ mod fold;
 pub(super) mod history;
 mod run;
 
-/// What can be asked of the stream.
+/// The subcommands of `etcdr stream`, which operate on the change archive.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     /// Show what the change archive covers, and any gaps

@@ -11,7 +11,7 @@ use crate::options::Global;
 use crate::overrides::Overrides;
 use crate::{context, output};
 
-/// Who, and who vouches for it.
+/// The recipients to add or remove, and the key that signs the resulting list.
 #[derive(Debug, clap::Args)]
 pub(in crate::commands) struct Args {
     /// age or SSH public key, or a file with one per line

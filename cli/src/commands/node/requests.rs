@@ -27,7 +27,7 @@ use crate::{context, output, progress};
 /// The interval at which the supervisor's status is read while it processes a request.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// What a node can be asked.
+/// The subcommands of `etcdr node`.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Request {
     /// Show the state of the local supervisor and the cluster members

@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::History;
 
-/// What is restored, and what is left out. The receipt counts what was.
+/// The flags that select the data to restore. The receipt counts the excluded records.
 #[derive(Debug, Default, clap::Args)]
 #[command(next_help_heading = "Content (all but --keep-alarms imply --rebuild)")]
 pub(super) struct ContentFlags {

@@ -14,7 +14,7 @@ use crate::context::{self, absolute_path};
 use crate::exit::CliError;
 use crate::failure::Result;
 
-/// Where the new members are, with the names of `etcdutl snapshot restore`.
+/// The flags that describe the new members, named as in `etcdutl snapshot restore`.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "New cluster")]
 pub(super) struct TargetFlags {

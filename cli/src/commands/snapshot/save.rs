@@ -78,7 +78,7 @@ pub(in crate::commands) struct Args {
     agent_files: AgentFiles,
 }
 
-/// How an image is stored: shared by `save` and `import`.
+/// The flags that control how snapshot data is stored, shared by `save` and `import`.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Storage")]
 pub(in crate::commands) struct StoringFlags {
@@ -174,7 +174,7 @@ impl Args {
     }
 }
 
-/// How members are compared.
+/// The method for comparing the members' data.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum AgreementArg {
     /// Compare HashKV over all keys; blocks writes meanwhile

@@ -36,7 +36,7 @@ pub(in crate::commands) struct Args {
     write_out: WriteOut,
 }
 
-/// The forms of etcd's tools.
+/// An output format of etcd's tools, selected with `--write-out`.
 #[derive(Debug, Clone, Copy, Default, ValueEnum)]
 enum WriteOut {
     /// Hash, revision, key count and size on one line
