@@ -19,7 +19,7 @@ const SEED_DB_PATH: &str = "restore-engine/tests/data/busy-3.5.30.db";
 const UNRESPONSIVE_ENDPOINT_VAR: &str = "GOLDENS_SILENT";
 
 #[test]
-fn the_command_line_says_what_is_written() {
+fn cli_output_matches_golden_files() {
     if let Ok(endpoint) = env::var(UNRESPONSIVE_ENDPOINT_VAR) {
         return run_cases(&endpoint);
     }
@@ -30,7 +30,7 @@ fn the_command_line_says_what_is_written() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
 
     let mut child = isolated_command(&env::current_exe().unwrap(), dir.path());
-    child.args(["--exact", "the_command_line_says_what_is_written", "--nocapture"]);
+    child.args(["--exact", "cli_output_matches_golden_files", "--nocapture"]);
     child.env(UNRESPONSIVE_ENDPOINT_VAR, listener.local_addr().unwrap().to_string());
     for name in ["TRYCMD", "RUST_BACKTRACE"] {
         child.envs(env::var_os(name).map(|value| (name, value)));

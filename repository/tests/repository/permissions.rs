@@ -66,7 +66,7 @@ fn assert_modes(root: &Path, dir_mode: u32, file_mode: u32, context: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_repository_is_for_its_owner_whatever_the_umask() {
+async fn local_repository_is_private_regardless_of_umask() {
     let keys = AgeKeys::new();
     let original_umask = rustix::process::umask(Mode::empty());
     for (umask, group_readable, dir_mode, file_mode) in [

@@ -91,7 +91,7 @@ impl ReplicaFixture {
 }
 
 #[test]
-fn copies_go_from_a_directory_to_a_bucket_and_back() {
+fn snapshots_are_copied_from_a_directory_to_a_bucket_and_back() {
     let fixture = ReplicaFixture::new();
     let ids = [fixture.import(&[]), fixture.import(&["--taken-at", "2026-01-01T00:00:00Z"])];
 

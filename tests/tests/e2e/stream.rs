@@ -201,7 +201,7 @@ pub(crate) fn write_changes(
 
 #[test]
 #[ignore = "extended: slow"]
-fn every_revision_is_restored_as_the_cluster_held_it() {
+fn every_restored_revision_matches_the_original_cluster() {
     for version in versions::versions() {
         let mut backup = BackupFixture::new();
         let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
@@ -443,7 +443,7 @@ pub(crate) fn segment_keys(backup: &BackupFixture, kind: &str) -> Vec<String> {
 
 #[test]
 #[ignore = "extended: slow"]
-fn short_segments_are_packed_and_damage_is_no_moment() {
+fn short_segments_are_merged_and_corrupt_segments_are_not_restored() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |config| {
         config["stream"]["pack"] = "3s".into();
@@ -504,7 +504,7 @@ fn short_segments_are_packed_and_damage_is_no_moment() {
 
 #[test]
 #[ignore = "extended: slow"]
-fn what_is_too_much_at_once_is_in_a_new_snapshot() {
+fn changes_over_the_memory_limit_are_covered_by_a_new_snapshot() {
     let mut backup = BackupFixture::new();
     let (cluster, agents) = start_archiving(&mut backup, |config| {
         config["stream"]["memory"] = "100KiB".into();

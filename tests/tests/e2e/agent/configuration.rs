@@ -53,7 +53,7 @@ fn invalid_configuration_exits_with_64_and_suggests_the_closest_key() {
 /// The agent rejects flags for settings that must come from its configuration file, and ignores the
 /// corresponding environment variables.
 #[test]
-fn an_agent_refuses_flags_that_only_its_file_can_say_and_ignores_the_environment() {
+fn agent_rejects_flags_and_ignores_variables_for_file_only_settings() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let file = backup.path("agent.yaml");
@@ -229,7 +229,7 @@ fn commands_read_the_agent_configuration_file() {
 /// The agent applies a valid configuration on reload, and keeps the previous configuration if the
 /// new one is invalid.
 #[test]
-fn a_reload_is_taken_and_a_broken_one_leaves_the_old_one() {
+fn reload_applies_a_valid_config_and_rejects_an_invalid_one() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "reload", cluster.endpoint(), "@yearly");

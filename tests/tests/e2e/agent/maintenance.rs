@@ -57,7 +57,7 @@ fn one_snapshot_satisfies_all_overdue_schedules() {
 }
 
 #[test]
-fn the_retention_is_carried_out_on_its_schedule() {
+fn retention_policy_is_applied_on_schedule() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     let mut agent = Agent::new(&backup, "prune", cluster.endpoint(), "@every 1s");
@@ -230,7 +230,7 @@ fn snapshot_blocks_defragmentation_by_other_agents_until_its_agent_dies() {
 /// A scheduled defragmentation round is postponed until another agent's snapshot has finished.
 #[test]
 #[ignore = "extended: slow"]
-fn a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later() {
+fn scheduled_defragmentation_waits_for_another_agents_snapshot() {
     let mut backup = BackupFixture::new();
     let (_cluster, [mut first, mut second]) = two_members_with_agents(&mut backup, 16);
     first.config["schedules"][0]["on_start"] = "overdue".into();
@@ -286,7 +286,7 @@ test_each_version!(member_is_not_defragmented_while_it_streams_a_snapshot);
 
 /// The agent calls the heartbeat URL after each successful snapshot, and never reveals the URL.
 #[test]
-fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
+fn heartbeat_follows_successful_snapshots_and_its_url_stays_secret() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
 

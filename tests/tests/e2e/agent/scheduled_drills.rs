@@ -12,7 +12,7 @@ use serde_json::json;
 /// A scheduled drill yields to a snapshot and restarts. Its result then appears on every agent.
 #[test]
 #[ignore = "extended: slow"]
-fn an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof() {
+fn scheduled_drill_yields_to_a_snapshot_and_every_agent_shows_its_result() {
     let backup = BackupFixture::new();
     let version = versions::newest();
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));

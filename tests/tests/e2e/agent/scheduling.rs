@@ -34,7 +34,7 @@ fn assert_one_snapshot_per_run(backup: &BackupFixture, agents: &[Agent]) -> usiz
 
 #[test]
 #[ignore = "extended: slow"]
-fn three_agents_take_each_tick_once_and_not_from_the_leader() {
+fn three_agents_save_once_per_scheduled_run_and_avoid_the_leader() {
     let mut backup = BackupFixture::new();
     let cluster = start_three_members(&mut backup);
     let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
@@ -140,7 +140,7 @@ fn throttle_members(agents: &mut [Agent], cluster: &Cluster) -> Vec<Proxy> {
 /// period. The suspended agent commits nothing when it resumes.
 #[test]
 #[ignore = "extended: slow"]
-fn an_agent_that_is_stopped_in_the_middle_is_replaced_and_writes_no_second_snapshot() {
+fn agent_suspended_during_a_save_is_replaced_and_commits_nothing() {
     let mut backup = BackupFixture::new();
     let cluster = start_three_members(&mut backup);
     write_bulk(&cluster, 43, 8);
@@ -259,7 +259,7 @@ fn lone_agent_continues_and_saves_from_another_member_when_its_own_is_down() {
 }
 
 #[test]
-fn a_last_snapshot_is_taken_on_sigterm_where_that_is_asked_for() {
+fn final_snapshot_is_taken_on_sigterm_if_configured() {
     let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
@@ -284,7 +284,7 @@ mod timing {
     /// After SIGTERM, the agent exits within its grace period and leaves no snapshot data without a
     /// manifest.
     #[test]
-    fn sigterm_during_an_upload_ends_within_the_grace_and_leaves_nothing_half_made() {
+    fn sigterm_during_an_upload_exits_within_the_grace_period_without_orphans() {
         let backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
         write_bulk(&cluster, 44, 24);

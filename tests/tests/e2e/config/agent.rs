@@ -23,12 +23,12 @@ fn schedule_cases() -> Vec<KeyCase> {
         (
             "schedules[].name",
             AGENT,
-            CoveredBy("three_agents_take_each_tick_once_and_not_from_the_leader"),
+            CoveredBy("three_agents_save_once_per_scheduled_run_and_avoid_the_leader"),
         ),
         (
             "schedules[].cron",
             AGENT,
-            CoveredBy("a_reload_is_taken_and_a_broken_one_leaves_the_old_one"),
+            CoveredBy("reload_applies_a_valid_config_and_rejects_an_invalid_one"),
         ),
         ("schedules[].time_zone", AGENT, CoveredBy("skipped_local_time_ticks_once_after_the_gap")),
         (
@@ -44,14 +44,12 @@ fn schedule_cases() -> Vec<KeyCase> {
         (
             "schedules[].on_start",
             AGENT,
-            CoveredBy(
-                "an_agent_refuses_flags_that_only_its_file_can_say_and_ignores_the_environment",
-            ),
+            CoveredBy("agent_rejects_flags_and_ignores_variables_for_file_only_settings"),
         ),
         (
             "schedules[].on_shutdown",
             AGENT,
-            CoveredBy("a_last_snapshot_is_taken_on_sigterm_where_that_is_asked_for"),
+            CoveredBy("final_snapshot_is_taken_on_sigterm_if_configured"),
         ),
         (
             "schedules[].paused",
@@ -85,7 +83,7 @@ fn maintenance_cases() -> Vec<KeyCase> {
         (
             "maintenance.defragment.cron",
             AGENT,
-            CoveredBy("a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later"),
+            CoveredBy("scheduled_defragmentation_waits_for_another_agents_snapshot"),
         ),
         (
             "maintenance.defragment.time_zone",
@@ -95,23 +93,17 @@ fn maintenance_cases() -> Vec<KeyCase> {
         (
             "maintenance.defragment.min_fragmentation",
             AGENT,
-            CoveredBy(
-                "members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down",
-            ),
+            CoveredBy("defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members"),
         ),
         (
             "maintenance.defragment.min_size",
             AGENT,
-            CoveredBy(
-                "members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down",
-            ),
+            CoveredBy("defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members"),
         ),
         (
             "maintenance.defragment.pause",
             AGENT,
-            CoveredBy(
-                "members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down",
-            ),
+            CoveredBy("defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members"),
         ),
         ("maintenance.compact.cron", AGENT, CoveredBy("history_is_compacted_on_its_schedule")),
         (
@@ -140,7 +132,7 @@ fn watch_cases() -> Vec<KeyCase> {
         (
             "watch.heartbeat_url_file",
             AGENT,
-            CoveredBy("the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret"),
+            CoveredBy("heartbeat_follows_successful_snapshots_and_its_url_stays_secret"),
         ),
         ("watch.heartbeat_url", AGENT, Inline(check_heartbeat_url)),
         ("watch.verify", AGENT, Inline(check_verify)),
@@ -191,16 +183,12 @@ fn agent_cases() -> Vec<KeyCase> {
         (
             "agent.takeover",
             AGENT,
-            CoveredBy(
-                "an_agent_that_is_stopped_in_the_middle_is_replaced_and_writes_no_second_snapshot",
-            ),
+            CoveredBy("agent_suspended_during_a_save_is_replaced_and_commits_nothing"),
         ),
         (
             "agent.grace",
             AGENT,
-            CoveredBy(
-                "sigterm_during_an_upload_ends_within_the_grace_and_leaves_nothing_half_made",
-            ),
+            CoveredBy("sigterm_during_an_upload_exits_within_the_grace_period_without_orphans"),
         ),
         ("agent.log_format", AGENT, Inline(check_log_format)),
         ("agent.log_level", AGENT, Inline(check_log_level)),

@@ -43,7 +43,7 @@ pub(super) fn cases() -> Vec<KeyCase> {
         (
             "agreement.full_every",
             SAVE_COMMAND,
-            CoveredBy("an_etcd_that_keeps_no_hashes_is_compared_once_a_day"),
+            CoveredBy("members_without_cached_hashes_are_compared_once_a_day"),
         ),
         ("agreement.max_stall", SAVE_COMMAND, Inline(check_agreement)),
         ("agreement.window", SAVE_COMMAND, Inline(check_agreement)),

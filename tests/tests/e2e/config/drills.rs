@@ -6,7 +6,7 @@ use super::{ConfigFixture, CoveredBy, Inline, KeyCase};
 
 const SIGNED_REPORT_TEST: &str = "each_drill_stores_a_signed_report_and_notifies_once_per_change";
 const SCHEDULED_DRILL_TEST: &str =
-    "an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof";
+    "scheduled_drill_yields_to_a_snapshot_and_every_agent_shows_its_result";
 
 pub(super) fn cases() -> Vec<KeyCase> {
     [setup_cases(), limit_cases(), report_cases()].into_iter().flatten().collect()

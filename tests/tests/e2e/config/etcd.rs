@@ -31,7 +31,7 @@ pub(super) fn cases() -> Vec<KeyCase> {
         (
             "etcd.keepalive_time",
             "stream run",
-            CoveredBy("a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says"),
+            CoveredBy("configured_keepalive_interval_avoids_the_ping_limit"),
         ),
         ("etcd.stall_timeout", SAVE_COMMAND, Inline(check_stall_timeout)),
     ]

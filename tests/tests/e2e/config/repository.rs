@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 use super::{ConfigFixture, CoveredBy, Inline, KeyCase, StubHttpServer};
 
-const COPY_TEST: &str = "copies_go_from_a_directory_to_a_bucket_and_back";
+const COPY_TEST: &str = "snapshots_are_copied_from_a_directory_to_a_bucket_and_back";
 const MONITOR_ONLY_TEST: &str =
     "monitor_only_agent_drills_the_newest_files_and_reports_each_problem";
 const AGENT_COPY_TEST: &str =
-    "the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_is_not_to";
+    "agent_copies_recent_snapshots_and_prunes_replicas_unless_copying_is_off";
 
 /// Builds a case which checks that a replica's own retention rule applies to that replica.
 macro_rules! replica_retention_case {
@@ -60,7 +60,7 @@ fn repository_cases() -> Vec<KeyCase> {
         (
             "repository.group_readable",
             "init",
-            CoveredBy("a_local_repository_is_for_its_owner_whatever_the_umask"),
+            CoveredBy("local_repository_is_private_regardless_of_umask"),
         ),
         ("repository.compression_level", "snapshot save", Inline(check_compression_level)),
         ("repository.request_timeout", "snapshot list", Inline(check_request_timeout)),
@@ -79,7 +79,7 @@ fn repository_cases() -> Vec<KeyCase> {
         (
             "repositories[].within",
             "agent",
-            CoveredBy("an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up"),
+            CoveredBy("agent_copies_after_each_save_and_replica_outage_does_not_block_saves"),
         ),
         replica_retention_case!("keep_last", json!(3)),
         replica_retention_case!("keep_hourly", json!(3)),
@@ -141,7 +141,7 @@ fn retention_cases() -> Vec<KeyCase> {
         ),
         ("retention.time_zone", prune, Inline(check_time_zone)),
         ("prune.grace", "prune, audit", Inline(check_grace)),
-        ("prune.cron", "agent", CoveredBy("the_retention_is_carried_out_on_its_schedule")),
+        ("prune.cron", "agent", CoveredBy("retention_policy_is_applied_on_schedule")),
         (
             "prune.time_zone",
             "agent",

@@ -76,7 +76,7 @@ fn late_copies_warning(agent: &Agent) -> Option<Value> {
 /// The agent copies each snapshot after saving it, and a replica outage does not block saves.
 #[test]
 #[ignore = "extended: slow"]
-fn an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up() {
+fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
     let mut fixture = ReplicationFixture::new();
     let mut agent = fixture.agent("one", "@every 3s", json!({"within": "5s"}));
     agent.start(&fixture.backup);
@@ -171,7 +171,7 @@ fn only_one_agent_copies_and_another_takes_over_when_it_dies() {
 /// it only monitors the replica.
 #[test]
 #[ignore = "extended: slow"]
-fn the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_is_not_to() {
+fn agent_copies_recent_snapshots_and_prunes_replicas_unless_copying_is_off() {
     let fixture = ReplicationFixture::new();
     let snapshot_file = etcdr_tests::source::SourceSnapshot::for_version(versions::newest())
         .file

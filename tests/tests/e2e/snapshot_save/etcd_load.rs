@@ -175,7 +175,7 @@ fn defragment(members: &Members, situation: RoundConditions) -> (Vec<String>, Ve
 }
 
 #[test]
-fn members_are_defragmented_one_by_one_the_leader_last_and_not_when_one_is_down() {
+fn defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(versions::newest(), 3, dir.path());
     write_bulk(&cluster, 5, 12);

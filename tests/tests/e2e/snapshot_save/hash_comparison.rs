@@ -133,7 +133,7 @@ fn restarted_members_compute_their_hash_only_once() {
 
 #[test]
 #[ignore = "extended: needs several etcd versions"]
-fn an_etcd_that_keeps_no_hashes_is_compared_once_a_day() {
+fn members_without_cached_hashes_are_compared_once_a_day() {
     let version = versions::oldest();
     let mut backup = BackupFixture::new();
     let cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));

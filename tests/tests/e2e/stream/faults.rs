@@ -228,7 +228,7 @@ fn now_resolves_to_snapshot_newer_than_change_archive() {
 /// A manual prune respects the agents' `stream.keep` setting without being given it.
 #[test]
 #[ignore = "extended: slow"]
-fn changes_stay_as_long_as_the_agents_keep_them() {
+fn manual_prune_respects_the_agents_change_retention() {
     for (keep, stays) in [("30d", true), ("1d", false)] {
         let mut backup = BackupFixture::new();
         let (cluster, mut agents) = start_archiving(&mut backup, |config| {

@@ -100,7 +100,7 @@ pub(crate) fn spooled_files(backup: &BackupFixture) -> Vec<String> {
 
 #[test]
 #[ignore = "extended: slow"]
-fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
+fn storage_outage_loses_no_changes_even_across_a_restart() {
     let mut s3 = S3Server::start();
     let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
     let state = backup.path("state");
@@ -425,7 +425,7 @@ fn timeline_shows_gap_before_any_later_change() {
 /// etcd closes an otherwise idle connection after the third keepalive ping that arrives too early.
 #[test]
 #[ignore = "extended: slow"]
-fn a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says() {
+fn configured_keepalive_interval_avoids_the_ping_limit() {
     let mut backup = BackupFixture::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);

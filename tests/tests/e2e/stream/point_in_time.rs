@@ -203,7 +203,7 @@ fn agent_on_inconsistent_member_archives_majority_data() {
 /// The witness member reveals the different changes long before the next hash comparison.
 #[test]
 #[ignore = "extended: slow"]
-fn a_second_member_notices_that_the_first_one_has_other_changes() {
+fn witness_member_detects_diverging_changes() {
     assert_majority_is_archived(|stream| {
         (stream["prove"], stream["witness"]) = ("24h".into(), true.into());
     });
