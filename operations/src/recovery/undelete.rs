@@ -6,7 +6,7 @@
 //! ```
 //! A write to etcd bypasses the API server's validation and allocators, and controllers react to
 //! the write immediately. To make the writes safe, `live` reads the related objects, the pure rules
-//! in `preflight` give each object a verdict, and `schedule` orders the writes. [`mod@undo`] reverts
+//! in `preflight` give each object a verdict, and `schedule` orders the writes. [`undo()`] reverts
 //! the writes that are recorded in a receipt.
 
 use bytes::Bytes;

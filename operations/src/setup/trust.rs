@@ -218,8 +218,8 @@ impl TrustedRecipients {
     /// signature.
     ///
     /// # Errors
-    /// Returns the same errors as [`recipients()`], except that an untrusted list is reported in the
-    /// `distrust` field.
+    /// Returns the same errors as [`recipients()`], except that an untrusted list is reported in
+    /// the `distrust` field.
     pub async fn load(
         settings: &Settings,
         repository: &Repository,

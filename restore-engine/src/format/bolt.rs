@@ -3,8 +3,8 @@
 //! A file is an array of pages. The two meta pages at its start point to the root bucket, a B+ tree
 //! that lists all other buckets. Each of those is either a B+ tree of records, or a small page
 //! stored inline in the root bucket. Data pages have no checksum, so only their structure can be
-//! verified; see [`mod@crate::check::structure`]. All parsing uses explicit little-endian reads from
-//! slices.
+//! verified; see [`mod@crate::check::structure`]. All parsing uses explicit little-endian reads
+//! from slices.
 
 use etcdr_schemas::ReadAt;
 
